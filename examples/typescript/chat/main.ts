@@ -12,7 +12,7 @@ try {
   await broker.start();
   // In production, give the server a key that can only read and write the topic.
   const client = new Client({ servers: [broker.url], credential: broker.adminKey });
-  // With the key index, loading one chat does not scan the others.
+  // With the key index, loading one room does not scan the others.
   await client.service(AdminService).createPolicy({ name: topic, settings: { keyIndex: true } });
   await client.service(AdminService).createTopic({ name: topic, policy: topic });
 
@@ -23,4 +23,4 @@ try {
 } finally {
   await broker.remove();
 }
-process.exit(); // abandons the answers in progress
+process.exit(); // closes the connections of the pages

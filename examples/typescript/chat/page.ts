@@ -1,71 +1,81 @@
-// The page keeps no state of its own. It draws the records of its chat, before and after a reload.
-import { Client, text } from "@malachilog/client";
-import { type ChatEvent, type Session, topic } from "./protocol.js";
+// The page reads and writes the brokers directly, with one token and one stream for all its rooms.
+import { Client, type ConsumerRecord, type Feed, Producer, subjectOf, text } from "@malachilog/client";
+import { type Session, topic } from "./protocol.js";
 
-const chat = document.querySelector("ol") as HTMLOListElement;
-const form = document.querySelector("form") as HTMLFormElement;
-const input = document.querySelector("input") as HTMLInputElement;
+const pageSize = 100;
+const main = document.querySelector("main") as HTMLElement;
+const template = document.querySelector("template") as HTMLTemplateElement;
 const status = document.querySelector("output") as HTMLOutputElement;
-/** The answers that are being written, by turn. */
-const answers = new Map<string, HTMLElement>();
 
-async function followChat(): Promise<void> {
-  const { broker, key } = JSON.parse(await post("/session")) as Session;
-  input.disabled = false;
-  input.focus();
+async function run(): Promise<void> {
+  const { broker, user, rooms } = JSON.parse(await post("/session")) as Session;
+  document.querySelector(`nav a[href$="${user}"]`)?.setAttribute("aria-current", "page");
   const client = new Client({ servers: [broker], credential: () => post("/token") });
-  const feed = client.feed(topic, {
-    key,
-    last: 1000,
-    onStatus: showStatus,
-    onGap: () => addMessage("notice", "Some messages are no longer stored."),
+  const producer = new Producer(client, topic);
+  const lists = new Map(rooms.map((room) => [room, addRoom(room, producer)]));
+  const feed = client.feed(topic, { keys: rooms, last: pageSize, onStatus: showStatus });
+  let isFirst = true;
+  for await (const { records } of feed.pages()) {
+    for (const record of records) {
+      const list = lists.get(text(record.key ?? new Uint8Array()));
+      list?.append(draw(record, user));
+      list?.scrollTo(0, list.scrollHeight);
+    }
+    if (isFirst) for (const [room, list] of lists) loadHistory(feed, room, list, user).catch(showError);
+    isFirst = false;
+  }
+}
+
+/** The newest messages are already shown, and new ones keep arriving while the older ones load. */
+async function loadHistory(feed: Feed, room: string, list: HTMLElement, user: string): Promise<void> {
+  for (let count = pageSize; count === pageSize;) {
+    const records = await feed.older(pageSize, room);
+    const below = list.scrollHeight - list.scrollTop;
+    list.prepend(...records.map((record) => draw(record, user)));
+    list.scrollTop = list.scrollHeight - below;
+    count = records.length;
+  }
+}
+
+/** Returns the list of the room's messages. */
+function addRoom(room: string, producer: Producer): HTMLElement {
+  const section = main.appendChild(template.content.children[0]?.cloneNode(true) as HTMLElement);
+  const input = section.querySelector("input") as HTMLInputElement;
+  section.setAttribute("aria-label", room);
+  section.querySelector("h2")?.append(room);
+  section.addEventListener("submit", (event) => {
+    event.preventDefault();
+    const value = input.value;
+    input.value = "";
+    producer.send({ key: room, value }).catch((error: unknown) => {
+      input.value ||= value;
+      showError(error);
+    });
   });
-  for await (const page of feed.pages()) {
-    for (const record of page.records) draw(JSON.parse(text(record.value)) as ChatEvent);
-    if (page.records.length > 0) chat.scrollTop = chat.scrollHeight;
-  }
+  return section.querySelector("ol") as HTMLElement;
 }
 
-/** It leaves out an answer whose question is older than the feed's first record. */
-function draw(event: ChatEvent): void {
-  switch (event.kind) {
-    case "question":
-      addMessage("question", event.text);
-      answers.set(event.turn, addMessage("answer writing", ""));
-      break;
-    case "answer":
-      answers.get(event.turn)?.append(event.text);
-      break;
-    case "end":
-      answers.get(event.turn)?.classList.remove("writing");
-      answers.delete(event.turn);
-  }
-}
-
-function addMessage(className: string, textContent: string): HTMLElement {
-  return chat.appendChild(Object.assign(document.createElement("li"), { className, textContent }));
+/** The broker has stamped the author, so no page can write in another user's name. */
+function draw(record: ConsumerRecord, user: string): HTMLElement {
+  const author = subjectOf(record) ?? "server";
+  const item = Object.assign(document.createElement("li"), { className: author === user ? "own" : "" });
+  item.append(Object.assign(document.createElement("cite"), { textContent: author }), text(record.value));
+  return item;
 }
 
 function showStatus(name: string): void {
-  status.value = name;
-  status.className = name;
+  status.value = status.className = name;
 }
 
-async function post(path: string, body = ""): Promise<string> {
-  const response = await fetch(path, { method: "POST", body });
+function showError(error: unknown): void {
+  status.value = String(error);
+  status.className = "failed";
+}
+
+async function post(path: string): Promise<string> {
+  const response = await fetch(path + location.search, { method: "POST" });
   if (!response.ok) throw new Error(`${path} returned status ${response.status}`);
   return response.text();
 }
 
-form.addEventListener("submit", (event) => {
-  event.preventDefault();
-  post("/ask", input.value).then(
-    () => form.reset(),
-    (error: unknown) => addMessage("notice", `Sending the question failed. ${String(error)}`),
-  );
-});
-
-followChat().catch((error: unknown) => {
-  showStatus("disconnected");
-  addMessage("notice", String(error));
-});
+run().catch(showError);

@@ -1,16 +1,11 @@
 // What the server and the page agree on.
 
+/** A record of this topic is a message. Its key names the room, and its value is the text. */
 export const topic = "chats";
-
-/** The value of a record. Its key names the chat, and `turn` joins a question with its answer. */
-export interface ChatEvent {
-  turn: string;
-  kind: "question" | "answer" | "end";
-  text: string;
-}
 
 /** The response to `POST /session`. */
 export interface Session {
   broker: string;
-  key: string;
+  user: string;
+  rooms: string[];
 }

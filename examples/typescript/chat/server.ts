@@ -1,13 +1,10 @@
-// The application's server issues tokens and writes records. It holds no connection to a page.
-import { createHash, randomUUID } from "node:crypto";
+// The application's server only issues tokens. No message passes through it.
 import { readFile } from "node:fs/promises";
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
-import { text } from "node:stream/consumers";
-import { AccessService, type Client, Producer } from "@malachilog/client";
-import { generateAnswer } from "./model.js";
-import { type ChatEvent, type Session, topic } from "./protocol.js";
+import { AccessService, type Client } from "@malachilog/client";
+import { type Session, topic } from "./protocol.js";
 
-const maxQuestionBytes = 2000;
+const users = ["ann", "ben"];
 const files = new Map([
   ["GET /", { name: "index.html", type: "text/html" }],
   ["GET /page.js", { name: "page.js", type: "text/javascript" }],
@@ -16,46 +13,32 @@ const files = new Map([
 
 /** `broker` is the URL at which pages reach the cluster. */
 export function createChatServer(client: Client, broker: string): Server {
-  const producer = new Producer(client, topic);
+  const access = client.service(AccessService);
 
-  /** Returns a token that can read one chat for 15 minutes, and do nothing else. */
-  async function issueToken(key: string): Promise<string> {
-    const { token } = await client.service(AccessService).createToken({
-      subject: key,
-      readKeys: { topics: [topic], keys: { case: "key", value: { form: { case: "text", value: key } } } },
-    });
+  /** Returns a token that can read and write the user's rooms for 15 minutes, and do nothing else. */
+  async function issueToken(user: string): Promise<string> {
+    const keys = listRooms(user).map((value) => ({ form: { case: "text", value } }) as const);
+    const rooms = { topics: [topic], keys };
+    const { token } = await access.createToken({ subject: user, keys: { read: rooms, write: rooms } });
     return token;
   }
 
-  async function write(key: string, event: ChatEvent): Promise<void> {
-    await producer.send({ key, value: JSON.stringify(event) });
-  }
-
-  async function answer(key: string, turn: string, question: string): Promise<void> {
-    for await (const words of generateAnswer(question)) await write(key, { turn, kind: "answer", text: words });
-    await write(key, { turn, kind: "end", text: "" });
-  }
-
   async function serve(request: IncomingMessage, response: ServerResponse): Promise<void> {
-    const route = `${request.method ?? ""} ${request.url ?? ""}`;
+    const url = new URL(request.url ?? "", "http://localhost");
+    const route = `${request.method ?? ""} ${url.pathname}`;
     const file = files.get(route);
+    // This example trusts the URL. A real application takes the user from its signed-in session.
+    const user = url.searchParams.get("user") ?? "ann";
     if (file) {
       response.setHeader("Content-Type", file.type).end(await readFile(new URL(file.name, import.meta.url)));
+    } else if (!users.includes(user)) {
+      response.writeHead(403).end();
     } else if (route === "POST /session") {
-      response.end(JSON.stringify({ broker, key: identify(request, response) } satisfies Session));
+      response.end(JSON.stringify({ broker, user, rooms: listRooms(user) } satisfies Session));
     } else if (route === "POST /token") {
-      response.end(await issueToken(identify(request, response)));
-    } else if (route !== "POST /ask") {
-      response.writeHead(404).end();
-    } else if (Number(request.headers["content-length"] ?? Infinity) > maxQuestionBytes) {
-      response.writeHead(413).end();
+      response.end(await issueToken(user));
     } else {
-      const key = identify(request, response);
-      const turn = randomUUID();
-      const question = await text(request);
-      await write(key, { turn, kind: "question", text: question });
-      response.writeHead(202).end();
-      await answer(key, turn, question); // continues even if the page is closed
+      response.writeHead(404).end();
     }
   }
 
@@ -67,9 +50,6 @@ export function createChatServer(client: Client, broker: string): Server {
   });
 }
 
-/** Returns the key of the visitor's chat. A real application takes it from the signed-in user. */
-function identify(request: IncomingMessage, response: ServerResponse): string {
-  const secret = /\bchat=([\w-]+)/.exec(request.headers.cookie ?? "")?.[1] ?? randomUUID();
-  response.setHeader("Set-Cookie", `chat=${secret}; HttpOnly; SameSite=Strict`);
-  return `chat/${createHash("sha256").update(secret).digest("hex").slice(0, 16)}`;
+function listRooms(user: string): string[] {
+  return ["lobby", `private/${user}`];
 }

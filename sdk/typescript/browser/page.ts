@@ -6,6 +6,8 @@ import { GrpcWebClientBase, MethodDescriptor, MethodType, type RpcError } from "
 import { Encoding } from "../src/gen/malachi/v1/common_pb.js";
 import type { FetchResponse } from "../src/gen/malachi/v1/fetch_pb.js";
 import { Client, FetchService, type MalachiError, text } from "../src/index.js";
+import { crowdOut, drawRooms } from "./rooms.js";
+import { trespass } from "./trespass.js";
 
 export interface Target {
   server: string;
@@ -23,6 +25,7 @@ declare global {
   /** The function in docs/develop/feeds.md. */
   function follow(url: string, renew: typeof getToken, onPage: (page: JsonPage) => void): Promise<void>;
   var clients: typeof all;
+  var actions: typeof others;
 }
 
 function show(textContent: string): void {
@@ -121,3 +124,6 @@ const all = {
   "client.feed over gRPC-Web": (target: Target) => useFeed(target, "grpc-web"),
 };
 globalThis.clients = all;
+
+const others = { crowdOut, drawRooms, trespass };
+globalThis.actions = others;

@@ -21,6 +21,8 @@ export interface Site {
   issueToken(prefix: string, seconds?: bigint): Promise<string>;
   /** Writes the values under a key, each beside a record of another key. */
   write(key: string, values: string[]): Promise<void>;
+  /** Opens a page in which nothing runs yet. */
+  visit(getToken: () => Promise<string>): Promise<Page>;
   /** Opens a page in which a client follows a key. */
   open(name: ClientName, server: string, key: string, getToken: () => Promise<string>): Promise<Page>;
 }
@@ -34,6 +36,14 @@ export async function startSite(t: TestContext, startBrowser = startChromium): P
   const client = new Client({ servers: [broker.url], credential: broker.adminKey });
   await client.service(AdminService).createTopic({ name: topic, initialRanges: 4 });
   const producer = new Producer(client, topic);
+  async function visit(getToken: () => Promise<string>): Promise<Page> {
+    const page = await profile.newPage();
+    page.setDefaultTimeout(timeout);
+    page.on("pageerror", console.error);
+    await page.exposeFunction("getToken", getToken);
+    await page.goto(origin);
+    return page;
+  }
   return {
     broker,
     client,
@@ -49,12 +59,9 @@ export async function startSite(t: TestContext, startBrowser = startChromium): P
       }
       await producer.flush();
     },
+    visit,
     async open(name, server, key, getToken) {
-      const page = await profile.newPage();
-      page.setDefaultTimeout(timeout);
-      page.on("pageerror", console.error);
-      await page.exposeFunction("getToken", getToken);
-      await page.goto(origin);
+      const page = await visit(getToken);
       const target = { server, topic, key };
       await page.evaluate(({ name, target }) => void clients[name](target), { name, target });
       return page;

@@ -11,7 +11,7 @@ cd "$project"
 npm install --no-save --ignore-scripts --no-audit --no-fund --loglevel=error "$package"
 PATH=$project/node_modules/.bin:$PATH
 
-attw "$package" --entrypoints . otel v1/admin_pb
+attw "$package" --entrypoints . otel react v1/admin_pb
 for module in commonjs node16; do
   tsc --noEmit --strict --target es2022 --typeRoots no-types --module $module usage.ts
 done

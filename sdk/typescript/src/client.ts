@@ -38,7 +38,7 @@ export class Client extends BaseClient {
     return new Consumer(this, topic, { ...checkOptions(options), filter, exitAtEnd: true });
   }
 
-  /** Returns a live feed of a key or key prefix. It connects when a loop starts to read it. */
+  /** Returns a live feed of some keys or of a key prefix. It connects when a loop starts to read it. */
   feed(topic: string, options: FeedOptions): Feed {
     return new Feed(this.connection, topic, options);
   }

@@ -5,6 +5,7 @@ import { checkFunctions, checkOptions, describeType } from "./arguments.js";
 import { type Broker, Brokers, type Servers } from "./brokers.js";
 import type { Compressor } from "./compressor.js";
 import { type Credential, CredentialCache } from "./credential.js";
+import { explainTimeout } from "./crowding.js";
 import { canceled, checkProxyResponse, checkRange, fromTransport, invalid, MalachiError } from "./errors.js";
 import { AccessService } from "./gen/malachi/v1/access_pb.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
@@ -254,8 +255,11 @@ export class Connection {
       }
       return response;
     } catch (thrown) {
-      const error = this.recordFailure(broker, thrown, signal);
-      if (!token || error.code !== Code.Unauthenticated) throw error;
+      const failure = this.recordFailure(broker, thrown, signal);
+      const error = this.inBrowser ? explainTimeout(failure, broker.url) : failure;
+      // A newer token may name more keys, as after its user has joined a room.
+      const isOutdated = error.code === Code.Unauthenticated || error.metadata.limit === "token_keys";
+      if (!token || !isOutdated) throw error;
       this.#credential.discard(token);
       // A key can be rotated and revoked while a long poll waits.
       const hasChanged = async (credential: CredentialCache): Promise<boolean> =>

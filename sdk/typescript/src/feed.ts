@@ -2,46 +2,66 @@ import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkName, checkOptions } from "./arguments.js";
 import type { Connection } from "./connection.js";
 import { type Page, startPosition } from "./consumer.js";
-import { checkRange, invalid, MalachiError } from "./errors.js";
+import { checkRange, invalid, MalachiError, needsLevel } from "./errors.js";
 import { FeedState, type Interruption, type Search } from "./feedstate.js";
-import { Matcher } from "./filter.js";
-import { Encoding, type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
+import { copyBytes, Matcher } from "./filter.js";
+import { Encoding, type Gap, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
 import { maxCount, readLast } from "./lookup.js";
-import type { PageOptions } from "./records.js";
-import { subscribe } from "./subscription.js";
+import { Older, type OlderPage } from "./older.js";
+import { openPage, type PageOptions } from "./records.js";
+import { type StreamPage, type StreamRequest, subscribe } from "./subscription.js";
 import type { ConsumerRecord, EncodedPage } from "./types.js";
 import { type Abortable, sleep, throwIfAborted } from "./wait.js";
 
 /** The interval at which a broker sends heartbeats by default. */
 const heartbeatMs = 10_000;
+const maxKeys = 64;
+const keysLevel = 23;
+/** Spreads the feeds whose cursors are refused together. */
+const restartDelayMs = 1000;
+const cursorRefusals = [Reason.INVALID_CURSOR, Reason.UNKNOWN_RANGE, Reason.BEYOND_END];
 
 export type FeedStatus = "connected" | "reconnecting";
 
 export interface FeedOptions extends Pick<PageOptions, "decode">, Abortable {
-  /** Follow the records with this key. Set either this or `keyPrefix`. */
+  /** Follow the records with this key. Set one of this, `keys` and `keyPrefix`. */
   key?: Uint8Array | string | undefined;
+  /** Follow up to 64 different keys on one stream. It needs feature level 23. */
+  keys?: readonly (Uint8Array | string)[] | undefined;
   /** Follow the records whose key starts with this prefix. */
   keyPrefix?: Uint8Array | string | undefined;
-  /** Start with this many of the newest records, from 0 to 1,000. The default is all records. */
+  /** Start with this many of the newest records of each key or of the prefix, from 0 to 1,000. The default is all records. */
   last?: number | undefined;
-  /** A saved cursor of a feed with the same key or prefix. If it is not empty, it overrides `last`. */
+  /**
+   * A saved cursor of a feed with the same key or prefix. If it is not empty, it overrides `last`.
+   * With `keys`, it can be of other keys: `last` then applies to the keys that it lacks.
+   */
   cursor?: string | null | undefined;
   /** Called for each gap, before the records after it. By default, a gap causes a warning. */
   onGap?: (gap: Gap) => void;
   /** Called when the feed connects, and with the cause when it starts to reconnect. */
   onStatus?: (status: FeedStatus, cause?: MalachiError) => void;
+  /**
+   * Called if the broker refuses the cursor, as after its topic was deleted and created again.
+   * Discard what the earlier records have built: the feed then begins again as if it had no cursor.
+   * Without this function, the loop throws.
+   */
+  onRefusedCursor?: (cause: MalachiError) => void;
 }
 
 /**
- * The records of one key or key prefix, in order per key. It delivers each record once, also across
+ * The records of some keys or of a key prefix, in order per key. It delivers each record once, also across
  * consecutive loops, and retries temporary errors until its signal is aborted.
  */
 export class Feed implements AsyncIterable<ConsumerRecord> {
   readonly #connection: Connection;
   readonly #topic: string;
   readonly #options: FeedOptions;
-  readonly #matcher: Matcher;
-  readonly #state: FeedState<ConsumerRecord, Gap>;
+  /** One for each key, or for the prefix. */
+  readonly #matchers: Matcher[];
+  #state!: FeedState<ConsumerRecord, Gap>;
+  /** By the index of a matcher, once its records have begun. */
+  readonly #older = new Map<number, Older>();
   #stream: ReturnType<typeof subscribe> | undefined;
   #isReading = false;
   #status: FeedStatus | undefined;
@@ -49,16 +69,31 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
 
   /** @internal */
   constructor(connection: Connection, topic: string, options: FeedOptions) {
-    const { key, keyPrefix, cursor, last = 0 } = checkOptions(options);
-    checkFunctions(options, "onGap", "onStatus");
-    if ((key === undefined) === (keyPrefix === undefined)) {
-      throw invalid("a feed needs either key or keyPrefix: set one, or read the whole topic with a Consumer");
+    const { key, keys, keyPrefix, cursor, last = 0 } = checkOptions(options);
+    checkFunctions(options, "onGap", "onStatus", "onRefusedCursor");
+    if ([key, keys, keyPrefix].filter((each) => each !== undefined).length !== 1) {
+      throw invalid("a feed needs one of key, keys and keyPrefix: set one, or read the whole topic with a Consumer");
     }
+    if (keys !== undefined) {
+      if (!Array.isArray(keys)) throw invalid("keys is not a list: use an array of strings or of Uint8Array");
+      checkRange("the number of keys", keys.length, 1, maxKeys);
+    }
+    checkRange("last", last, 0, maxCount);
     this.#connection = connection;
     this.#topic = checkName("topic", topic);
     this.#options = { ...options };
-    this.#matcher = new Matcher({ key, keyPrefix });
-    this.#state = new FeedState(checkName("cursor", cursor ?? ""), checkRange("last", last, 0, maxCount));
+    this.#matchers = options.keys?.map((each) => new Matcher({ key: copyBytes("keys", each) })) ?? [
+      new Matcher({ key, keyPrefix }),
+    ];
+    this.#begin(checkName("cursor", cursor ?? ""));
+  }
+
+  #begin(cursor: string): void {
+    const { keys, last } = this.#options;
+    // With keys, the broker searches for the last records, and says where each key begins.
+    this.#state = new FeedState(cursor, keys ? 0 : (last ?? 0));
+    this.#older.clear();
+    if (!keys && (cursor !== "" || last === undefined)) this.#older.set(0, new Older(cursor));
   }
 
   /**
@@ -73,9 +108,42 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     for await (const page of this.#read(1)) yield* page.records;
   }
 
-  /** Yields whole pages. The records of `last` are the first page, even if there are none. */
+  /**
+   * Yields whole pages. The records of `last` are the first page, even if there are none. With `keys`,
+   * they come in later pages if a key is added to a cursor, or its search is long or interrupted.
+   */
   pages(): AsyncGenerator<Page, void> {
     return this.#read(Infinity);
+  }
+
+  /**
+   * Returns up to `count` records from before the feed's first record, oldest first. Each further
+   * call goes further back, and fewer records mean that there are no more. A feed with `keys` needs
+   * one of them. Call it after the feed's first page.
+   */
+  async older(count: number, key?: Uint8Array | string): Promise<ConsumerRecord[]> {
+    checkRange("count", count, 1, maxCount);
+    const index = this.#findKey(key);
+    const older = this.#older.get(index);
+    if (!older) throw invalid("the feed has not begun yet: call older after its first page");
+    return older.take(count, async (before, count): Promise<OlderPage> => {
+      const request = { ...this.#select(index), before, count };
+      const { message: page } = await this.#connection.unary(readLast, request, { signal: this.#options.signal });
+      const { records, gaps } = this.#open(page);
+      for (const gap of gaps) this.#reportGap(gap);
+      return { records, before: page.hasOlder ? page.startCursor : "" };
+    });
+  }
+
+  #findKey(key: Uint8Array | string | undefined): number {
+    if (key === undefined && this.#matchers.length === 1) return 0;
+    const wanted = key === undefined ? key : copyBytes("key", key).join();
+    const index = this.#matchers.findIndex(({ message }) => {
+      const form = message.key?.form;
+      return form?.case === "data" && form.value.join() === wanted;
+    });
+    if (index < 0) throw invalid("older needs one of the feed's keys: pass it as the second argument");
+    return index;
   }
 
   async *#read(limit: number): AsyncGenerator<Page, void> {
@@ -102,7 +170,7 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
   }
 
   async #search(step: Search): Promise<void> {
-    const request = { ...this.#selection, before: step.before, count: step.count };
+    const request = { ...this.#select(0), before: step.before, count: step.count };
     const options = { signal: this.#options.signal, attemptMs: this.#timeoutMs, retryMs: 0 };
     try {
       const { message: page } = await this.#connection.unary(readLast, request, options);
@@ -110,6 +178,7 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
         throw new MalachiError(Code.Unavailable, "the search for the last records has made no progress");
       }
       this.#state.acceptOlder(step, this.#open(page), page.hasOlder ? page.startCursor : undefined);
+      if (this.#state.next().kind !== "search") this.#older.set(0, new Older(page.hasOlder ? page.startCursor : ""));
     } catch (error) {
       await this.#recover(error, false);
     }
@@ -117,26 +186,49 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
 
   /** Waits for one page. It opens a stream at the cursor unless one is open. */
   async #follow(cursor: string): Promise<void> {
-    const { last, signal } = this.#options;
     const wasOpen = this.#stream !== undefined;
-    if (!this.#stream) {
-      const position = cursor ? { cursor } : { start: startPosition(last === 0 ? "latest" : "earliest") };
-      this.#stream = subscribe(this.#connection, { ...this.#selection, ...position }, () => this.#timeoutMs, signal);
-    }
+    this.#stream ??= subscribe(this.#connection, this.#describe(cursor), () => this.#timeoutMs, this.#options.signal);
     try {
-      const { value: page } = await this.#stream.next();
-      if (page) this.#state.accept(this.#open(page));
+      const { value } = await this.#stream.next();
+      if (value) this.#accept(value);
     } catch (error) {
       await this.#stream.return(undefined);
       this.#stream = undefined;
+      const { onRefusedCursor } = this.#options;
+      if (onRefusedCursor && cursor !== "" && error instanceof MalachiError && cursorRefusals.includes(error.reason)) {
+        onRefusedCursor(error);
+        this.#begin("");
+        return sleep(Math.random() * restartDelayMs, this.#options.signal);
+      }
       return this.#recover(error, wasOpen);
     }
     this.#setStatus("connected");
   }
 
+  #describe(cursor: string): StreamRequest {
+    const { keys, last, decode = false } = this.#options;
+    const start = startPosition(last === 0 ? "latest" : "earliest");
+    if (!keys) return { ...this.#select(0), ...(cursor ? { cursor } : { start }) };
+    const payloads = this.#matchers.flatMap(({ message }) => message.key ?? []);
+    const request = { topic: this.#topic, keys: payloads, cursor, decode, encoding: Encoding.DATA };
+    return last ? { ...request, last } : { ...request, start };
+  }
+
+  #accept({ page, starts = [] }: StreamPage): void {
+    const opened = this.#open(page);
+    // After a reconnection, the starts are later than those of the first stream.
+    for (const { index, before } of starts) {
+      if (!this.#older.has(index)) this.#older.set(index, new Older(before));
+    }
+    if (!this.#options.keys && !this.#older.has(0)) this.#older.set(0, new Older(page.cursor, opened.records));
+    // A key that is added later does not hold up those that continue.
+    this.#state.accept(opened, this.cursor === "" && this.#older.size < this.#matchers.length);
+  }
+
   /** Waits until the next attempt is due, or throws the error if it is final. */
   async #recover(error: unknown, wasOpen: boolean): Promise<void> {
     if (!(error instanceof MalachiError)) throw error;
+    if (this.#options.keys && error.code === Code.Unimplemented) throw needsLevel(keysLevel, "feeds of several keys");
     let cause: Interruption = error.code === Code.DeadlineExceeded ? "silence" : "error";
     // The next call gets a new token. If that call is refused too, the error is final.
     if (wasOpen && error.code === Code.Unauthenticated) cause = "expiry";
@@ -148,10 +240,11 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     await sleep(error.retryDelayMs + this.#state.interrupt(cause, Math.random()), this.#options.signal);
   }
 
-  get #selection() {
-    const { key, decode = false } = this.#options;
-    const filter = this.#matcher.message;
-    return { topic: this.#topic, filter, decode, encoding: Encoding.DATA, keyCursor: key !== undefined };
+  /** Returns the fields of a request for one matcher. */
+  #select(index: number) {
+    const { keyPrefix, decode = false } = this.#options;
+    const filter = this.#matchers[index]?.message ?? {};
+    return { topic: this.#topic, filter, decode, encoding: Encoding.DATA, keyCursor: keyPrefix === undefined };
   }
 
   get #timeoutMs(): number {
@@ -161,7 +254,11 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
   #open(page: EncodedPage) {
     const gaps: Gap[] = [];
     const options = { decode: this.#options.decode ?? false, onGap: (gap: Gap) => gaps.push(gap) };
-    return { records: this.#matcher.openPage(page, options, this.#connection.logger), gaps, cursor: page.cursor };
+    const { logger } = this.#connection;
+    // A broker that can follow several keys applies every filter.
+    const matcher = this.#options.keys ? undefined : this.#matchers[0];
+    const records = matcher?.openPage(page, options, logger) ?? openPage(page, options, logger);
+    return { records, gaps, cursor: page.cursor };
   }
 
   #reportGap(gap: Gap): void {

@@ -34,6 +34,8 @@ export class FeedState<R, G> {
   #search: Search | undefined;
   /** What has been received, and not delivered yet. */
   #pending: { records: R[]; gaps: G[]; cursor: string } | undefined;
+  /** The pending page still lacks the beginning of some keys. */
+  #isPartial = false;
   #cursor: string;
   #failures = 0;
   #streamPages = 0;
@@ -57,6 +59,7 @@ export class FeedState<R, G> {
 
   next(): Step<G> {
     if (this.#search) return this.#search;
+    if (this.#pending && this.#isPartial) return { kind: "follow", cursor: this.#pending.cursor };
     return this.#pending ? { kind: "deliver", gaps: this.#pending.gaps } : { kind: "follow", cursor: this.#cursor };
   }
 
@@ -71,10 +74,14 @@ export class FeedState<R, G> {
     this.#failures = 0;
   }
 
-  /** Accepts the next page of the stream, in a follow step. */
-  accept({ records, gaps, cursor }: ReceivedPage<R, G>): void {
+  /** Accepts the next page of the stream, in a follow step. A partial page is delivered with the next. */
+  accept({ records, gaps, cursor }: ReceivedPage<R, G>, isPartial = false): void {
     const hasNews = records.length > 0 || gaps.length > 0 || cursor !== this.#cursor;
-    if (hasNews) this.#pending = { records: [...records], gaps: [...gaps], cursor };
+    if (hasNews || this.#pending) {
+      const earlier = this.#pending ?? { records: [], gaps: [] };
+      this.#pending = { records: [...earlier.records, ...records], gaps: [...earlier.gaps, ...gaps], cursor };
+    }
+    this.#isPartial = isPartial;
     // Every stream begins with a page, even if it fails immediately afterwards.
     if (++this.#streamPages > 1) this.#failures = 0;
     if (records.length === 0) this.#timeoutFactor = 1;
@@ -99,6 +106,7 @@ export class FeedState<R, G> {
   interrupt(cause: Interruption, random: number): number {
     const earlier = this.#failures++;
     this.#streamPages = 0;
+    this.#isPartial = false; // the missing keys may be unreadable for a long time
     if (cause === "silence") this.#timeoutFactor = Math.min(2 * this.#timeoutFactor, maxTimeoutFactor);
     if (cause === "expiry" && earlier === 0) return 0;
     return random * Math.min(firstDelayMs * 2 ** earlier, maxDelayMs);

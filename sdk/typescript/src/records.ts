@@ -63,3 +63,12 @@ export function openPage(
   }
   return decodeRecords(page, keepExactTimes);
 }
+
+/**
+ * Returns the subject of the token that has written a record. It is `undefined` for other writers,
+ * unless an API key has set the header.
+ */
+export function subjectOf(record: ConsumerRecord): string | undefined {
+  const header = record.headers.find(({ key }) => key === "malachi-subject");
+  return header && text(header.value);
+}
