@@ -20,7 +20,7 @@ import (
 var deniedBy = map[string]string{
 	"Produce ProduceMany Transact": "TOPIC-WRITE",
 	"ProduceIf":                    "TOPIC-WRITE TOPIC-READ",
-	"Fetch Subscribe GetCursor ReadLast ResolveKey":          "TOPIC-READ",
+	"Fetch Subscribe Follow GetCursor ReadLast ResolveKey":   "TOPIC-READ",
 	"GetRoutes DescribeTopic GetTopicStats ListMirrors":      "TOPIC-DESCRIBE",
 	"ListSegments PreviewPolicy GetStorageMap GetCompaction": "TOPIC-DESCRIBE",
 	"Poll Join Heartbeat Commit Leave GetAssignment":         "TOPIC-READ GROUP-READ",
@@ -43,7 +43,7 @@ var deniedBy = map[string]string{
 	"SweepBuckets AbortTransaction":                          "CLUSTER-ALTER",
 	"ListTopics GetSchema EncodeJson":                        "", // their results are filtered
 	"FlushMetadata ListPolicies DescribePolicy":              "",
-	"CreateToken WhoAmI":                                     "",
+	"CreateToken RevokeSubject WhoAmI":                       "",
 }
 
 const anyChange = "TOPIC-CREATE TOPIC-DELETE TOPIC-ALTER TOPIC-ALTER_CONFIGS"

@@ -29,9 +29,9 @@ import (
 // admins.
 // It is written independently of the broker's rules. Every RPC must be in it.
 var allowed = map[string]string{
-	"Produce ProduceMany":                            "write",
-	"ProduceIf":                                      "", // it needs both write and read
-	"Fetch Subscribe ReadLast ResolveKey":            "read consume other-group token",
+	"Produce ProduceMany": "write",
+	"ProduceIf":           "", // it needs both write and read
+	"Fetch Subscribe Follow ReadLast ResolveKey": "read consume other-group token",
 	"GetCursor":                                      "read consume other-group manage token",
 	"GetRoutes DescribeTopic GetTopicStats":          "write read consume other-group manage view operate token",
 	"Poll Join Heartbeat Commit Leave GetAssignment": "consume",
@@ -66,7 +66,7 @@ var allowed = map[string]string{
 	"GetSchema EncodeJson": "write read consume other-group manage other-tenant subject view operate token",
 	"ListTopics": "none write read consume other-group manage other-tenant policy transaction subject view " +
 		"operate token",
-	"CreateToken": "none write read consume other-group manage other-tenant policy transaction subject view operate",
+	"CreateToken RevokeSubject": "none write read consume other-group manage other-tenant policy transaction subject view operate",
 	"WhoAmI": "none write read consume other-group manage other-tenant policy transaction subject view " +
 		"operate token anonymous",
 }
@@ -211,7 +211,8 @@ func TestEveryRPCNeedsItsGrant(t *testing.T) {
 				} else {
 					want = connect.CodePermissionDenied
 				}
-				isKeylessToken := mode == v1.AccessMode_OPEN && m.Name() == "CreateToken" && name == "anonymous"
+				isKeylessToken := mode == v1.AccessMode_OPEN && name == "anonymous" &&
+					(m.Name() == "CreateToken" || m.Name() == "RevokeSubject")
 				if slices.Contains(names, name) || isKeylessToken ||
 					(mode != v1.AccessMode_ENFORCE && m.Parent().Name() != "AccessService") {
 					want = 0

@@ -52,6 +52,7 @@ Workloads in which each page follows one key:
   feeds-10, feeds-4k, feeds-10k  CPU per write, with that many pages
   feeds-key                      CPU per write, with 500 pages that follow the same key
   feeds-idle                     memory and CPU of 4,000 idle pages on 256 ranges
+  rooms-4k, rooms-idle           feeds-4k and feeds-idle, with 10 keys for each page
   feeds-kill                     CPU for 10,000 pages that resume after a kill
 
 Targets (append @N to run one in only the last N rounds):

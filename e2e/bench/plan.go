@@ -17,8 +17,8 @@ const defaultPlan = "w1,w2,w3,w4:malachi,loop,kafka,kafka-fsync,nats,nats-fsync 
 	"members,trickle:malachi,malachi-kafka elastic:malachi " +
 	"w2:malachi-tls,malachi-headers,malachi-otlp " +
 	"backlog,rate,topics:malachi,nats-fsync w1,w2,backlog:malachi-kafka keyed:malachi-kafka,kafka " +
-	"feeds-10,feeds-4k,feeds-key:malachi,nats-fsync feeds-10k:malachi " +
-	"steady,idle,mixed,feeds-idle,feeds-kill:malachi@1"
+	"feeds-10,feeds-4k,feeds-key:malachi,nats-fsync feeds-10k,rooms-4k:malachi " +
+	"steady,idle,mixed,feeds-idle,rooms-idle,feeds-kill:malachi@1"
 
 // system is a target on the command line.
 type system struct {

@@ -106,6 +106,38 @@ func TestGrantsApplyToKafkaClients(t *testing.T) {
 	}
 }
 
+func TestTokenCannotNameASubjectOverKafka(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-E7", "INV-E8")
+	c := startEnforcing(t, "t")
+	topics := []string{"t"}
+	key := c.addUser(&v1.User{Name: "writer", Grants: &v1.Grants{Write: topics}})
+	create := func(req *v1.CreateTokenRequest) string {
+		return testcluster.Call(t, c.native.Access().CreateToken, req).GetToken()
+	}
+	record := kmsg.Record{Key: []byte("ann"), Headers: []kmsg.Header{{Key: "Malachi-Subject"}, {Key: "other"}}}
+	ann := &v1.KeySet{Topics: topics, Keys: []*v1.Payload{{Form: &v1.Payload_Text{Text: "ann"}}}}
+	page, _ := c.signIn(create(&v1.CreateTokenRequest{Subject: "ann", Keys: &v1.TokenKeys{Write: ann}}))
+	if err := page.produce(request("t", 0, 0, record)); err == nil {
+		t.Error("a token that is limited to some keys has written a record")
+	}
+	for _, credential := range []string{create(&v1.CreateTokenRequest{Grants: &v1.Grants{Write: topics}}), key} {
+		for _, codec := range []kgo.CompressionCodec{kgo.NoCompression(), kgo.GzipCompression()} {
+			headers := []kgo.RecordHeader{{Key: "Malachi-Subject"}, {Key: "other"}}
+			r := &kgo.Record{Topic: "t", Key: record.Key, Value: make([]byte, 1000), Headers: headers}
+			producer := c.connect(withKey(credential), kgo.ProducerBatchCompression(codec))
+			check(t, producer.ProduceSync(t.Context(), r).FirstErr())
+		}
+	}
+	var got []int
+	for _, r := range c.read("t") {
+		got = append(got, len(r.Headers))
+	}
+	if want := []int{1, 1, 2, 2}; !slices.Equal(got, want) {
+		t.Errorf("the records have %v headers, want %v", got, want)
+	}
+}
+
 func TestWriteRateDelaysAProducer(t *testing.T) {
 	t.Parallel()
 	c := startEnforcing(t, "t")

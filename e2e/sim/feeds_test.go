@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -57,21 +58,27 @@ func (h withHeaders) RoundTrip(req *http.Request) (*http.Response, error) {
 	return h.next.RoundTrip(req)
 }
 
+type feedAPI struct {
+	malachiv1connect.FetchServiceClient
+	malachiv1connect.FeedServiceClient
+}
+
 // newFeedDialer returns a function that connects to the next broker each time, as a load balancer
 // does. One goroutine at a time may call it.
-func (r *run) newFeedDialer() func() malachiv1connect.FetchServiceClient {
+func (r *run) newFeedDialer() func() feedAPI {
 	headers := map[string]string{codec.ZoneHeader: r.pickZone()}
 	if r.hasUsers() {
 		headers["Authorization"] = "Bearer " + keyOf(adminUser)
 	}
 	httpClient := &http.Client{Transport: withHeaders{r.world.HTTPClient().Transport, headers}}
 	cluster, turn := r.cluster, r.rng.IntN(60)
-	return func() malachiv1connect.FetchServiceClient {
+	return func() feedAPI {
 		brokers := cluster.Brokers()
 		turn++
 		url := brokers[turn%len(brokers)].URL()
 		transport := connecthttp.NewTransport(httpClient, url, connecthttp.WithReadMaxBytes(32<<20))
-		return malachiv1connect.NewFetchServiceClient(connect.NewClient(transport))
+		c := connect.NewClient(transport)
+		return feedAPI{malachiv1connect.NewFetchServiceClient(c), malachiv1connect.NewFeedServiceClient(c)}
 	}
 }
 
@@ -104,23 +111,61 @@ func (r *run) followAsFeed(f *follower) (read func() model.Read) {
 		f.receive(false, fromPage(page)...)
 		req.Cursor = page.GetCursor()
 	}
+	r.keepStreaming(f, rng, func(ctx context.Context) error {
+		if rng.IntN(2) == 0 {
+			return streamPages(ctx, dial(), req, accept)
+		}
+		return pollPages(ctx, dial(), req, accept)
+	})
+	return func() model.Read {
+		return model.Read{Reader: model.Follower, Records: f.listSeen(), Selects: followed.selects}
+	}
+}
+
+// followSeveralKeys follows some keys throughout. Each stream also has other keys, which come and
+// go.
+func (r *run) followSeveralKeys(f *follower) (read func() model.Read) {
+	dial, rng := r.newFeedDialer(), rand.New(rand.NewPCG(r.rng.Uint64(), 0))
+	lasting := slices.DeleteFunc(slices.Clone(keys), func(string) bool { return r.isOneIn(2) })
+	isLasting := func(key string) bool { return slices.Contains(lasting, key) }
+	req := &v1.FollowRequest{Topic: f.topic, MaxRecords: int32(r.limits["page-records"])}
+	receive := func(ctx context.Context) error {
+		req.Keys = []*v1.Payload{{Form: &v1.Payload_Text{Text: "unwritten"}}}
+		for _, i := range rng.Perm(len(keys)) {
+			if isLasting(keys[i]) || rng.IntN(3) == 0 {
+				req.Keys = append(req.Keys, feedKeys{key: keys[i]}.toFilter().GetKey())
+			}
+		}
+		stream, err := dial().Follow(ctx, req)
+		for err == nil {
+			var m *v1.FollowResponse
+			if m, err = stream.Receive(); err == nil {
+				f.receive(
+					false,
+					slices.DeleteFunc(fromPage(m.GetPage()), func(s model.Seen) bool { return !isLasting(s.Key) })...)
+				req.Cursor = m.GetPage().GetCursor()
+			}
+		}
+		return err
+	}
+	r.keepStreaming(f, rng, receive)
+	return func() model.Read {
+		return model.Read{Reader: model.Follower, Records: f.listSeen(), Selects: isLasting}
+	}
+}
+
+// keepStreaming calls receive again whenever it has failed, or has been cut after a random time.
+func (r *run) keepStreaming(f *follower, rng *rand.Rand, receive func(context.Context) error) {
 	f.members.Go(func() {
 		for f.ctx.Err() == nil {
 			ctx, cancel := context.WithTimeout(f.ctx, time.Duration(1+rng.IntN(20))*time.Second)
-			receive := pollPages
-			if rng.IntN(2) == 0 {
-				receive = streamPages
-			}
-			if err := receive(ctx, dial(), req, accept); ctx.Err() == nil && isRefusal(err) {
+			if err := receive(ctx); ctx.Err() == nil && isRefusal(err) {
 				r.violate("failed", "a feed of %s has ended: %v", f.topic, err)
 			}
 			cancel()
 			r.world.Sleep(100 * time.Millisecond)
 		}
 	})
-	return func() model.Read {
-		return model.Read{Reader: model.Follower, Records: f.listSeen(), Selects: followed.selects}
-	}
 }
 
 // isRefusal reports whether a broker has sent a final error. A broken connection has no reason.

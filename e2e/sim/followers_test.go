@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // followerPrefix starts the names of the groups and topics of followers.
@@ -73,6 +74,9 @@ func (r *run) follow(s step) string {
 			return allElastic
 		}
 	}
+	if kind == "keys" && r.level < storage.LevelKeysFeeds {
+		kind = "feed"
+	}
 	r.finishOwn(kind)
 	checkGone := t.WatchGone()
 	ctx, stop := context.WithCancel(r.t.Context())
@@ -89,6 +93,8 @@ func (r *run) follow(s step) string {
 		read = func() model.Read { return model.Read{Reader: model.KafkaFollower, Records: f.listSeen()} }
 	case "feed":
 		read = r.followAsFeed(f)
+	case "keys":
+		read = r.followSeveralKeys(f)
 	case "pipeline":
 		read = r.followWithPipeline(f)
 	}

@@ -67,7 +67,7 @@ var kinds = []kind{
 	{"send WRITER TOPIC sdk|http|kafka|transact|conditional replies|lost", 16, (*run).startWrite, ""},
 	{"stage WRITER TOPIC", 4, (*run).stage, ""},
 	{"end WRITER commit|commit|abort replies|replies|lost", 4, (*run).end, ""},
-	{"follow TOPIC consumer|group|kafka|pipeline|feed|feed", 11, (*run).follow, ""},
+	{"follow TOPIC consumer|group|kafka|pipeline|feed|keys", 11, (*run).follow, ""},
 	{"hold staging|commit|kafka-commit|position|seal|open|upload|pass|split|restore TOPIC POINT DURATION", 10,
 		(*run).hold, ""},
 	{"lose-quorum TOPIC|root|0|1 DURATION", 3, (*run).loseQuorum, ""},

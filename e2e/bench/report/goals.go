@@ -74,6 +74,16 @@ func goals() []goal {
 		{"CPU per write against NATS with fsync", "feeds-key", CPUPerWrite, Malachi, NATSFsync, atMost, 1},
 		{"resident KiB per feed", "feeds-idle", KiBPerFeed, Malachi, "", atMost, 64},
 		{"added cores", "feeds-idle", FeedCores, Malachi, "", atMost, 0.03},
+		{
+			"CPU per write against feeds of one key",
+			"rooms-4k",
+			CPUPerWrite,
+			Malachi,
+			"feeds-4k:" + Malachi,
+			atMost,
+			1.2,
+		},
+		{"memory against feeds of one key", "rooms-idle", KiBPerFeed, Malachi, "feeds-idle:" + Malachi, atMost, 1.5},
 		{"CPU per page, ms", "feeds-kill", CPUPerPage, Malachi, "", atMost, 2},
 	}
 }

@@ -26,6 +26,8 @@ const (
 // Feed is one page's subscription to the new records of its key.
 type Feed struct {
 	Topic, Key string
+	// QuietKeys are followed too, and never written. Only Malachi supports them.
+	QuietKeys []string
 	// Node is the index of the server to which it connects.
 	Node int
 	// OnRecords is called with the number of records in each delivery.
@@ -79,7 +81,7 @@ func (m *Malachi) Follow(ctx context.Context, f *Feed) (stop func(), _ error) {
 
 // readEvents always returns an error.
 func (m *Malachi) readEvents(ctx context.Context, f *Feed, accepted chan<- struct{}) error {
-	query := url.Values{"key": {f.Key}, "start": {"latest"}, "cursor": {f.cursor}}
+	query := url.Values{"key": append([]string{f.Key}, f.QuietKeys...), "start": {"latest"}, "cursor": {f.cursor}}
 	address := fmt.Sprintf("http://%s/v1/topics/%s/events?%s", m.user.Servers[f.Node], f.Topic, query.Encode())
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	if err != nil {

@@ -27,6 +27,8 @@ const (
 type feedLoad struct {
 	pages  int
 	ranges int32
+	// quietKeys is how many further keys each page follows.
+	quietKeys int
 }
 
 // audience is the state of a feedLoad.
@@ -51,6 +53,9 @@ func (l feedLoad) prepare(ctx context.Context, cfg Config, c target.Cluster) (*a
 	for i := range l.pages {
 		a.keys = append(a.keys, fmt.Sprint("user-", i))
 		a.feeds = append(a.feeds, target.Feed{Topic: a.topic, Key: a.keys[i], OnRecords: a.countDelivery})
+		for k := range l.quietKeys {
+			a.feeds[i].QuietKeys = append(a.feeds[i].QuietKeys, fmt.Sprint(a.keys[i], "/", k))
+		}
 	}
 	if err := a.cluster.CreateKeyed(ctx, a.topic, l.ranges); err != nil {
 		return nil, err

@@ -101,6 +101,8 @@ func All() []Workload {
 		{Name: "feeds-10k", Targets: feedServers, Run: feedLoad{pages: 10_000, ranges: 1}.measure},
 		{Name: "feeds-key", Targets: feedServers, Run: feedLoad{pages: manyRecipients, ranges: 1}.measureSharedKey},
 		{Name: "feeds-idle", Targets: feedServers, Run: feedLoad{pages: 4000, ranges: 256}.measureIdle},
+		{Name: "rooms-4k", Targets: onlyMalachi, Run: feedLoad{pages: 4000, ranges: 1, quietKeys: 9}.measure},
+		{Name: "rooms-idle", Targets: onlyMalachi, Run: feedLoad{pages: 4000, ranges: 256, quietKeys: 9}.measureIdle},
 		{Name: "feeds-kill", Targets: onlyMalachi, Run: feedLoad{pages: 10_000, ranges: 1}.measureReconnection},
 	}
 }
