@@ -34,3 +34,4 @@ plugins:
       - malachi.internal.v1
       - malachi.v1.FetchService.Subscribe
       - malachi.v1.BundleService
+      - malachi.v1.FeedService
