@@ -1,6 +1,7 @@
 package client
 
 import (
+	"slices"
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -28,6 +29,7 @@ type pageReader struct {
 	header    batch.Header
 	partition *int32
 	base      *int64         // the Kafka offset of the range's offset 0
+	markers   []uint64       // the offsets of RawBatch.EraseMarkers
 	decoder   *batch.Decoder // one per batch, so that records stay valid; nil between batches
 	raw       batch.Record
 	from      storage.Offset // the batch's first offset that belongs to the page
@@ -98,6 +100,7 @@ func (p *pageReader) readItem() bool {
 				if p.ids {
 					p.record.ID = p.decoder.ID(&p.raw)
 				}
+				p.record.EraseMarker = p.raw.Erase || (p.raw.MayBeMarker() && p.isMarker())
 				return true
 			}
 		}
@@ -105,9 +108,21 @@ func (p *pageReader) readItem() bool {
 	return true
 }
 
+// isMarker reports whether the current record, which has headers, is an erase marker.
+func (p *pageReader) isMarker() bool {
+	if slices.Contains(p.markers, uint64(p.end-1)) {
+		return true
+	}
+	if p.ids { // the decoder gives out each ID only once
+		return batch.IsMarkerID(p.record.ID)
+	}
+	return batch.IsMarkerID(p.decoder.ID(&p.raw))
+}
+
 func (p *pageReader) openBatch() {
 	b := p.batches[0]
 	p.batches, p.partition, p.base = p.batches[1:], b.Partition, b.KafkaBaseOffset
+	p.markers = b.GetEraseMarkers()
 	var err error
 	if p.header, err = batch.ParseHeader(b.GetData()); err != nil {
 		p.header = batch.Header{}

@@ -38,6 +38,9 @@ type Record struct {
 	// Tombstone marks the key as deleted. Value must be empty. Writing one needs feature level 11.
 	// Without a key, it is a null value that deletes nothing, and needs level 16.
 	Tombstone bool
+	// EraseMarker is set by a consumer for the tombstone of an erasure. Delete your copies of the
+	// key's earlier records then. Produce ignores it.
+	EraseMarker bool
 	// Partition is the Kafka partition that a consumer read the record from, or nil if the topic is
 	// elastic. Records share the number, so do not modify it. Produce ignores it.
 	Partition *int32

@@ -191,6 +191,7 @@ func fromFetched(m *malachiv1.FetchedRecord) Record {
 	r := Record{
 		Key: m.GetKey().GetData(), Value: m.GetValue().GetData(), ID: m.GetId(), Tombstone: m.GetTombstone(),
 		Time: m.GetTime().AsTime().Local(), AppendTime: m.GetAppendTime().AsTime().Local(), Decoded: toDecoded(m),
+		EraseMarker: m.GetEraseMarker(),
 	}
 	r.setPlace(m.Partition, m.Offset, 0)
 	if r.Key == nil && m.GetKey() != nil {

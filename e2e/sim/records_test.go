@@ -80,7 +80,7 @@ func toKafka(t *model.Topic, records ...*model.Record) (out []*kgo.Record) {
 func toSeen(r client.Record) model.Seen {
 	s := model.Seen{
 		Key: model.ToText(r.Key, r.Key == nil), Value: model.ToText(r.Value, r.Tombstone), Time: r.Time,
-		Stamp: model.Stamp{RecordID: r.ID, AppendTime: r.AppendTime},
+		Stamp: model.Stamp{RecordID: r.ID, AppendTime: r.AppendTime}, IsMarker: r.EraseMarker,
 	}
 	for _, h := range r.Headers {
 		s.Headers = append(s.Headers, model.Header{Key: h.Key, Value: model.ToText(h.Value, r.IsNull(h))})

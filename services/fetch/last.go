@@ -284,7 +284,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		if err := p.checkCopied(ctx, walk, t.r, m); err != nil {
 			return err
 		}
-		if err := p.addRecord(m, placeOf(walk.topic, t.r)); err != nil {
+		if err := p.addRecord(m, labelsOf(walk.topic, t.r)); err != nil {
 			return err
 		} else if p.ended {
 			break
@@ -300,7 +300,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 
 // addRecord adds a copy of a record, so that the page does not retain whole batches. It sets ended
 // instead if the record does not fit.
-func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
+func (p *lastPage) addRecord(m *filter.Match, labels rangeLabels) error {
 	if p.ended = len(p.records) > 0 && p.decoding.isSpent(); p.ended {
 		return nil
 	}
@@ -321,7 +321,7 @@ func (p *lastPage) addRecord(m *filter.Match, place kafkaPlace) error {
 		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
 	}
 	out := rpc.RecordTo(r, m.AppendTime, encoding)
-	place.labelRecord(out, m)
+	labels.labelRecord(out, m)
 	uses.label(out)
 	if len(r.Value) < size {
 		out.ValueBytes = new(int32(size))

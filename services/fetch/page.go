@@ -26,7 +26,7 @@ func (s *Service) fetchPage(
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
 	page.decoding = s.startDecoding(ctx, t.Name, &r)
-	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.slice, page.place = in.Slice, placeOf(t, in) }
+	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.slice, page.labels = in.Slice, labelsOf(t, in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
 	report := s.finishDecoding(page.decoding, ticket)
 	if err != nil {
@@ -75,34 +75,8 @@ type protoPage struct {
 	isMemoryShort   bool // also if a large batch has raised maxBytes again
 	lastSlice       storage.Slice
 	slice           storage.Slice // of the current range
-	place           kafkaPlace    // of the current range
+	labels          rangeLabels   // of the current range
 	turn            turn
-}
-
-// kafkaPlace is the partition of a range and its base offset there. Both are nil in an elastic
-// topic.
-type kafkaPlace struct {
-	partition *int32
-	base      *int64
-}
-
-func placeOf(t *metadata.Topic, r *metadata.Range) (k kafkaPlace) {
-	if k.partition = t.PartitionOf(r); k.partition != nil {
-		k.base = new(r.Partition.Base)
-	}
-	return k
-}
-
-// labelRecord adds the ID, the partition and the Kafka offset of a match to its record.
-func (k kafkaPlace) labelRecord(r *v1.FetchedRecord, m *filter.Match) {
-	r.Id = m.ID
-	if k.partition != nil {
-		r.Partition, r.Offset = k.partition, new(*k.base+int64(m.Offset))
-	}
-}
-
-func (k kafkaPlace) newBatch(data []byte, skip uint32) *v1.RawBatch {
-	return &v1.RawBatch{Data: data, SkipRecords: int32(skip), Partition: k.partition, KafkaBaseOffset: k.base}
 }
 
 // Reset implements Sink.
@@ -155,7 +129,7 @@ func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32)
 			return Taken{}, err
 		}
 	}
-	p.out.Batches = append(p.out.Batches, p.place.newBatch(data, skip))
+	p.out.Batches = append(p.out.Batches, p.labels.newBatch(data, h, skip))
 	p.records, p.bytes = p.records+int(records), p.bytes+len(data)
 	return Taken{Records: records, Offsets: h.Records - skip, Bytes: len(data), Scanned: scanned}, nil
 }
@@ -283,10 +257,10 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 		if ok, err = p.reserve(cap(data)); !ok {
 			return false, err
 		}
-		p.out.Batches, size = append(p.out.Batches, p.place.newBatch(data, 0)), len(data)
+		p.out.Batches, size = append(p.out.Batches, p.labels.newBatch(data, nil, 0)), len(data)
 	} else {
 		rec := rpc.RecordTo(r, m.AppendTime, encoding)
-		p.place.labelRecord(rec, m)
+		p.labels.labelRecord(rec, m)
 		uses.label(rec)
 		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
 			rpc.MakePortable(rec, r)

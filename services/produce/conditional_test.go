@@ -340,6 +340,17 @@ func TestTombstonesNeedTheLevelAndNoValue(t *testing.T) {
 	}
 }
 
+func TestClientCannotUseTheProducerOfEraseMarkers(t *testing.T) {
+	b := builder{write: &write{}}
+	options := batch.Options{Producer: batch.MarkerProducer([8]byte{1}), Sequence: 1}
+	if b.Add(&batch.Record{Key: []byte("k")}, 0) != nil || b.buildBatch(options) != nil {
+		t.Fatal("cannot encode the batch")
+	}
+	if _, err := fromBatches([][]byte{b.write.data}); nameOutcome(err) != "INVALID_BATCH" {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestAppendDuringAChangeOfPartitionerHasAnUnknownOutcome(t *testing.T) {
 	inv.Covers(t, "INV-K2")
 	w := newWorld(t, 1)

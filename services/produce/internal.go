@@ -2,6 +2,7 @@ package produce
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"time"
@@ -20,12 +21,16 @@ func (s *Service) AppendMarker(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
 ) (storage.RangeID, storage.Offset, error) {
 	marker := batch.Record{Key: append([]byte{}, key...), Tombstone: true, Erase: true} // an empty key is not nil
+	options := batch.Options{Pinned: r.Partition.Pinned, Slice: r.Slice}
 	if len(headers) > 0 {
 		// Released brokers and SDKs reject a record with both. The erasure does not need the flag,
-		// because it names the marker by its offset.
+		// because it names the marker by its offset, and consumers recognize the producer.
 		marker.Headers, marker.Erase = headers, false
+		var random [8]byte
+		_, _ = rand.Read(random[:]) // it never fails
+		options.Producer = batch.MarkerProducer(random)
 	}
-	w, err := s.appendOwn(ctx, t, batch.Options{Pinned: r.Partition.Pinned, Slice: r.Slice}, &marker, 0)
+	w, err := s.appendOwn(ctx, t, options, &marker, 0)
 	if err != nil {
 		return storage.RangeID{}, 0, err
 	}

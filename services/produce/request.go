@@ -67,9 +67,9 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batch %d is a control batch: only brokers write those",
 				i)
 		}
-		if producers.IsLane(h.Producer) {
+		if producers.IsLane(h.Producer) || batch.IsMarkerProducer(h.Producer) {
 			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil,
-				"batch %d has a producer id that is reserved for transactions: use a random one", i)
+				"batch %d has a producer id that is reserved for brokers: use a random one", i)
 		}
 		if seen != nil && !h.Producer.IsZero() {
 			if other, isDuplicate := seen[h.Producer]; isDuplicate {

@@ -46,6 +46,7 @@ type Seen struct {
 	Key, Value string
 	Time       time.Time
 	Headers    []Header
+	IsMarker   bool   // only from native readers
 	Codec      uint8  // of the Kafka batch, as in Record
 	Place      *Place // only from Kafka clients
 	Stamp             // only from the readers that return record IDs
@@ -292,6 +293,9 @@ func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 	case i < 0:
 		return nil, Violate("unwritten", "the %s of %s returns record %d (%s=%.20q), which was not stored there",
 			reader, t.Name, s.ID, s.Key, s.Value)
+	case !reader.isKafka() && s.IsMarker != t.records[i].marker:
+		return nil, Violate("marker", "the %s of %s is wrong about whether record %d of key %s is an erase marker",
+			reader, t.Name, s.ID, s.Key)
 	case s.ID == 0:
 		return nil, nil
 	case t.records[i].fate == gone && !reader.isOfThePast():

@@ -25,7 +25,7 @@ func (f *fixture) consumeChanged(change func(value, tombstone *Seen)) error {
 }
 
 func (f *fixture) read(reader Reader, ids ...int) Read {
-	all := []Seen{{Key: "b"}, see(1, "a", "x"), see(2, "a", "y"), see(3, "b", "z"), see(4, "b", ""), see(5, "c", "v")}
+	all := []Seen{{Key: "b", IsMarker: true}, see(1, "a", "x"), see(2, "a", "y"), see(3, "b", "z"), see(4, "b", ""), see(5, "c", "v")}
 	read := Read{Reader: reader}
 	for _, id := range ids {
 		read.Records = append(read.Records, all[id])
@@ -166,6 +166,9 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 			f.Trim()
 			f.consume(1)
 			return f.consume(1)
+		}},
+		"a tombstone as a marker": {"marker", func(f *fixture) error {
+			return f.consumeChanged(func(_, tombstone *Seen) { tombstone.IsMarker = true })
 		}},
 		"a missing marker": {"lost", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2) }},
 		"an expired marker": {"", func(f *fixture) error {

@@ -86,7 +86,7 @@ func newFullRecord(t testing.TB) *v1.FetchedRecord {
 		},
 		Time: &timestamppb.Timestamp{Seconds: -1, Nanos: 1000}, AppendTime: &timestamppb.Timestamp{Seconds: 1e9},
 		Id: "id", ValueBytes: new(int32(0)), Tombstone: true, Partition: new(int32(-1)), Offset: new(int64(1 << 60)),
-		KeySchema: &v1.SchemaUse{}, ValueSchema: &v1.SchemaUse{Id: 1},
+		KeySchema: &v1.SchemaUse{}, ValueSchema: &v1.SchemaUse{Id: 1}, EraseMarker: true,
 	}
 	for _, m := range []proto.Message{r, r.GetHeaders()[0]} {
 		fields := m.ProtoReflect().Descriptor().Fields()

@@ -141,6 +141,7 @@ func (w *recordWriter) writeRecord(r *v1.FetchedRecord) {
 	}
 	w.writeSchemaUse("keySchema", r.GetKeySchema())
 	w.writeSchemaUse("valueSchema", r.GetValueSchema())
+	w.writeIfTrue("eraseMarker", r.GetEraseMarker())
 	w.text = append(w.text, '}')
 }
 

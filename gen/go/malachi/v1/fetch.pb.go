@@ -824,7 +824,10 @@ type FetchedRecord struct {
 	// With `decode`: set if the key names a schema.
 	KeySchema *SchemaUse `protobuf:"bytes,11,opt,name=key_schema,json=keySchema,proto3" json:"key_schema,omitempty"`
 	// With `decode`: set if the value names a schema.
-	ValueSchema   *SchemaUse `protobuf:"bytes,12,opt,name=value_schema,json=valueSchema,proto3" json:"value_schema,omitempty"`
+	ValueSchema *SchemaUse `protobuf:"bytes,12,opt,name=value_schema,json=valueSchema,proto3" json:"value_schema,omitempty"`
+	// The record is the tombstone of an erasure: delete your copies of the key's earlier records. No
+	// client can write one. Brokers before 0.8.0 do not set this.
+	EraseMarker   bool `protobuf:"varint,13,opt,name=erase_marker,json=eraseMarker,proto3" json:"erase_marker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -943,6 +946,13 @@ func (x *FetchedRecord) GetValueSchema() *SchemaUse {
 	return nil
 }
 
+func (x *FetchedRecord) GetEraseMarker() bool {
+	if x != nil {
+		return x.EraseMarker
+	}
+	return false
+}
+
 type RawBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In Malachi's batch format.
@@ -953,8 +963,10 @@ type RawBatch struct {
 	Partition *int32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Add this to an offset of the batch to get the Kafka offset; unset if the topic is elastic.
 	KafkaBaseOffset *int64 `protobuf:"varint,4,opt,name=kafka_base_offset,json=kafkaBaseOffset,proto3,oneof" json:"kafka_base_offset,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The offsets of erase markers in the batch. It can omit those that the batch itself identifies.
+	EraseMarkers  []uint64 `protobuf:"varint,5,rep,packed,name=erase_markers,json=eraseMarkers,proto3" json:"erase_markers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RawBatch) Reset() {
@@ -1013,6 +1025,13 @@ func (x *RawBatch) GetKafkaBaseOffset() int64 {
 		return *x.KafkaBaseOffset
 	}
 	return 0
+}
+
+func (x *RawBatch) GetEraseMarkers() []uint64 {
+	if x != nil {
+		return x.EraseMarkers
+	}
+	return nil
 }
 
 type SubscribeRequest struct {
@@ -1895,7 +1914,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x05R\arecords\"\xa9\x04\n" +
+	"\arecords\x18\x03 \x01(\x05R\arecords\"\xcc\x04\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -1912,16 +1931,18 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	" \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n" +
 	"\n" +
 	"key_schema\x18\v \x01(\v2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n" +
-	"\fvalue_schema\x18\f \x01(\v2\x15.malachi.v1.SchemaUseR\vvalueSchemaB\x0e\n" +
+	"\fvalue_schema\x18\f \x01(\v2\x15.malachi.v1.SchemaUseR\vvalueSchema\x12!\n" +
+	"\ferase_marker\x18\r \x01(\bR\veraseMarkerB\x0e\n" +
 	"\f_value_bytesB\f\n" +
 	"\n" +
 	"_partitionB\t\n" +
-	"\a_offset\"\xb9\x01\n" +
+	"\a_offset\"\xde\x01\n" +
 	"\bRawBatch\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
 	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\x12!\n" +
 	"\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n" +
-	"\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\f\n" +
+	"\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01\x12#\n" +
+	"\rerase_markers\x18\x05 \x03(\x04R\feraseMarkersB\f\n" +
 	"\n" +
 	"_partitionB\x14\n" +
 	"\x12_kafka_base_offset\"\xac\x03\n" +
