@@ -177,3 +177,31 @@ func (t *Topic) WithoutMarkers(set int, kept []uint64) Topic {
 	}
 	return next
 }
+
+// ListMarkers returns the offsets in [from, to) of a range at which the metadata knows an erase
+// marker. It forgets a marker that does not expire after RememberedErasures later erasures.
+func (t *Topic) ListMarkers(r storage.RangeID, from, to storage.Offset) []storage.Offset {
+	return t.listMarkers(r, from, to, func(s MarkerState) bool { return s != MarkerNone })
+}
+
+// ListExpiringMarkers returns the ascending offsets of a range's markers that wait for their
+// retention.
+func (t *Topic) ListExpiringMarkers(r storage.RangeID) []storage.Offset {
+	return t.listMarkers(r, 0, storage.MaxOffset, func(s MarkerState) bool { return s == MarkerExpiring })
+}
+
+func (t *Topic) listMarkers(
+	r storage.RangeID, from, to storage.Offset, isWanted func(MarkerState) bool,
+) (offsets []storage.Offset) {
+	for i := range t.Erasures {
+		e := &t.Erasures[i]
+		if from <= e.Marker && e.Marker < to && e.Range(r.Topic) == r && isWanted(e.MarkerState) {
+			offsets = append(offsets, e.Marker)
+		}
+	}
+	for i := range t.Markers {
+		offsets = append(offsets, t.Markers[i].Between(r, from, to)...)
+	}
+	slices.Sort(offsets)
+	return slices.Compact(offsets)
+}

@@ -52,8 +52,8 @@ type Survivor struct {
 	MayPurge bool
 }
 
-// Survivors yields those records in no order. Classify keeps exactly them, unless it finds them
-// erased or purged. All ranges must be scanned first.
+// Survivors yields those records in no order. Classify keeps exactly them and the spared markers,
+// unless it finds them erased or purged. All ranges must be scanned first.
 func (p *Pass) Survivors(yield func(Survivor) bool) {
 	for slot := range slices.Chunk(p.newest.slots, slotBytes) {
 		n := numberIn(slot)
@@ -110,6 +110,7 @@ type RangePass struct {
 	shadowsOnly bool
 	valued      *Valued // may be nil
 	expired     []storage.Offset
+	spared      []storage.Offset
 }
 
 // AddRange adds a range whose scan begins at an offset. The caller may scan it only if all of its
@@ -206,6 +207,16 @@ func (r *RangePass) FindRequest(key []byte, o storage.Offset) uint64 {
 // RemoveMarkers removes the erase markers at some ascending offsets of the range.
 func (r *RangePass) RemoveMarkers(offsets []storage.Offset) { r.expired = offsets }
 
+// SpareMarkers keeps later records from superseding the erase markers at some ascending offsets. A
+// later record does not tell a consumer to delete its copies of the earlier ones.
+func (r *RangePass) SpareMarkers(offsets []storage.Offset) { r.spared = offsets }
+
+// SparesAny reports whether SpareMarkers has named an offset in [from, to).
+func (r *RangePass) SparesAny(from, to storage.Offset) bool {
+	i, _ := slices.BinarySearch(r.spared, from)
+	return i < len(r.spared) && r.spared[i] < to
+}
+
 func (r *RangePass) isExpired(o storage.Offset) bool {
 	_, found := slices.BinarySearch(r.expired, o)
 	return found
@@ -250,7 +261,7 @@ func (r *RangePass) Classify(h *batch.Header, rec *batch.Record, o storage.Offse
 	// its key, because the ancestors of its range are clean as well.
 	isClean := o < r.from
 	supersedes := func(n uint32) bool { return (isClean || r.numberOf(o) < uint64(n)) && r.isRelatedTo(n) }
-	if r.pass.newest.contains(rec.Key, supersedes) {
+	if r.pass.newest.contains(rec.Key, supersedes) && !(rec.Tombstone && r.SparesAny(o, o+1)) {
 		return Superseded
 	}
 	// A tombstone must outlive the values that it deletes. Below purgeBefore, an earlier pass has

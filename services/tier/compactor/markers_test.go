@@ -49,6 +49,22 @@ func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
 	})
 }
 
+func TestLaterRecordDoesNotSupersedeAMarker(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.expires = true
+		f.StartAll()
+		f.write("a")
+		f.erase("a")
+		f.awaitRequests()
+		f.write("a", "a")
+		f.compact()
+		f.expect("-a", "a")
+		f.skipDays(8)
+		f.expect("a")
+	})
+}
+
 func TestPassStopsWhenASettingKeepsItsMarkers(t *testing.T) {
 	inv.Covers(t, "INV-C15")
 	bubble(t, func(_ *testing.T, f *fixture) {

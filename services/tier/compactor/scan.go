@@ -63,6 +63,7 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
 		byRules[w.rules] = w
+		w.rules.SpareMarkers(p.plan.topic.Compaction.ListExpiringMarkers(r.ID))
 		if p.plan.mayHaveMovedKeys(r) {
 			// The key can have an older value in another partition, which a lookup would return
 			// once the tombstone is gone. If findValued could not collect the keys, all tombstones
@@ -133,7 +134,8 @@ func (p *pass) findValued(ctx context.Context) (valued *compaction.Valued, _ err
 // key map alone does not tell which of them stay.
 func (p *pass) scanSegment(ctx context.Context, rules *compaction.Pass, w *rangeWork, seg object) error {
 	t := tally{base: seg.Base, end: seg.End.Next()}
-	needsSurvey := seg.Base < max(w.FirstDirty(), w.purge) || len(p.plan.erasures) > 0
+	needsSurvey := seg.Base < max(w.FirstDirty(), w.purge) || len(p.plan.erasures) > 0 ||
+		w.rules.SparesAny(t.base, t.end)
 	err := p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
 		t.noteAppend(p.decoder.AppendTime())
 		needsSurvey = needsSurvey || h.IsShadow()

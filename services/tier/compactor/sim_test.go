@@ -331,7 +331,8 @@ func (s *simulation) finish() {
 		if seen[r.key] && s.shrinks {
 			s.T.Fatalf("key %s has several records after a pass", r.key)
 		}
-		seen[r.key] = r.key != ""
+		isMarker := slices.ContainsFunc(s.twin, func(w written) bool { return w.record == r && w.erasure != 0 })
+		seen[r.key] = r.key != "" && !isMarker // a later record does not supersede it
 	}
 	for i := range s.consumers {
 		s.checkConsumer(s.drain(&s.consumers[i]))
