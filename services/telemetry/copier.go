@@ -1,16 +1,9 @@
 package telemetry
 
 import (
-	"context"
-	"errors"
-	"log/slog"
-	"net/http"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.opentelemetry.io/otel/metric"
-	sdk "go.opentelemetry.io/otel/sdk/metric"
 )
 
 // CopierTotals sum up a process of `malachi mirror run`.
@@ -21,41 +14,12 @@ type CopierTotals struct {
 	Topics, SkippedTopics, StoppedPartitions int
 }
 
-// Copier exports a copier's metrics on the same two paths as a broker's. It omits the metrics of
-// the process, which the dashboards would take for a broker's. Safe for concurrent use.
-type Copier struct {
-	provider *sdk.MeterProvider
-	registry *prometheus.Registry
-	push     *push // nil if disabled
-	identity identity
+// ForCopier returns the metrics of a copier.
+func ForCopier(read func() CopierTotals) Instruments {
+	return Instruments{"malachi-mirror", func(s *instrumentSet) func(metric.Observer) { return declareCopier(s, read) }}
 }
 
-// NewCopier starts to export if the environment names an OpenTelemetry collector. read runs at
-// every scrape and export, and must not block. The caller must close the result.
-func NewCopier(ctx context.Context, cfg Config, log *slog.Logger, read func() CopierTotals) (*Copier, error) {
-	c := &Copier{registry: prometheus.NewRegistry(), identity: identity{cfg: cfg, service: "malachi-mirror"}}
-	c.identity.set(Identity{})
-	scraped, err := newScrapeReader(c.registry)
-	if err != nil {
-		return nil, err
-	}
-	options := []sdk.Option{sdk.WithReader(scraped)}
-	if p, err := newPush(ctx, &c.identity, &outages{log: log}); err != nil {
-		log.WarnContext(ctx, "metrics are not pushed to an OpenTelemetry collector", "error", err)
-	} else if p != nil {
-		c.push = p
-		options = append(options, sdk.WithReader(p.newReader(ctx)))
-	}
-	c.provider = sdk.NewMeterProvider(options...)
-	if err := c.observe(read); err != nil {
-		c.Close(ctx)
-		return nil, err
-	}
-	return c, nil
-}
-
-func (c *Copier) observe(read func() CopierTotals) error {
-	s := &instrumentSet{meter: c.provider.Meter(scope)}
+func declareCopier(s *instrumentSet, read func() CopierTotals) func(metric.Observer) {
 	records := s.newCounter("malachi.copier.records", "{record}", "Records that this process has copied.")
 	bytes := s.newCounter("malachi.copier.bytes", "By", "Bytes of the batches that this process has appended.")
 	clamped := s.newCounter("malachi.copier.clamped_timestamps", "{timestamp}",
@@ -64,13 +28,8 @@ func (c *Copier) observe(read func() CopierTotals) error {
 	topics := s.newGauge("malachi.copier.topics", "{topic}", "Mirrors that are being copied.")
 	skipped := s.newGauge("malachi.copier.skipped_topics", "{topic}", "Selected topics that cannot be copied.")
 	stopped := s.newGauge("malachi.copier.stopped_partitions", "{partition}", "Partitions that have stopped.")
-	lag, err := s.meter.Float64ObservableGauge("malachi.copier.lag", metric.WithUnit("s"),
-		metric.WithDescription("The longest time since a partition had caught up."))
-	s.add(lag, err)
-	if err := errors.Join(s.errs...); err != nil {
-		return err
-	}
-	_, err = s.meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
+	lag := s.newSeconds("malachi.copier.lag", "The longest time since a partition had caught up.")
+	return func(o metric.Observer) {
 		t := read()
 		o.ObserveInt64(records, int64(t.Records))
 		o.ObserveInt64(bytes, int64(t.Bytes))
@@ -80,29 +39,5 @@ func (c *Copier) observe(read func() CopierTotals) error {
 		o.ObserveInt64(skipped, int64(t.SkippedTopics))
 		o.ObserveInt64(stopped, int64(t.StoppedPartitions))
 		o.ObserveFloat64(lag, t.Lag.Seconds())
-		return nil
-	}, s.all...)
-	return err
-}
-
-// NeedsCluster reports whether the metrics are pushed without the name of a cluster.
-func (c *Copier) NeedsCluster() bool {
-	return c.push != nil && !c.identity.current.Load().Set().HasValue(clusterKey)
-}
-
-// Identify names the cluster that receives the copies, in everything that is pushed from now on.
-func (c *Copier) Identify(id Identity) { c.identity.set(id) }
-
-// Handler serves the Prometheus text format.
-func (c *Copier) Handler() http.Handler {
-	return promhttp.HandlerFor(c.registry, promhttp.HandlerOpts{})
-}
-
-// Close ends the export without waiting for an unreachable collector.
-func (c *Copier) Close(ctx context.Context) {
-	if c.push == nil {
-		_ = c.provider.Shutdown(ctx) // there is nothing to flush
-		return
 	}
-	c.push.guard.close(ctx, c.provider.Shutdown)
 }

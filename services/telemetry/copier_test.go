@@ -10,12 +10,12 @@ import (
 )
 
 func TestCopierKeepsTheNamesOfItsMetrics(t *testing.T) {
-	c, err := NewCopier(t.Context(), Config{}, slog.New(slog.DiscardHandler), func() CopierTotals {
+	c, err := NewClient(t.Context(), Config{}, slog.New(slog.DiscardHandler), ForCopier(func() CopierTotals {
 		return CopierTotals{
 			Records: 1, Bytes: 2, ClampedTimestamps: 3, LagOffsets: 4, Lag: 5500 * time.Millisecond,
 			Topics: 6, SkippedTopics: 7, StoppedPartitions: 8,
 		}
-	})
+	}))
 	if err != nil {
 		t.Fatal(err)
 	}

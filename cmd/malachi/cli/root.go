@@ -70,15 +70,38 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 			"  echo hello | malachi produce orders\n" +
 			"  malachi consume orders --from earliest\n\n" +
 			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
-		SilenceErrors: true,
-		SilenceUsage:  true,
-		Args:          flags.Subcommand,
-		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetIn(std.In)
-	root.SetOut(std.Out)
-	root.SetErr(std.Err)
+	Prepare(root, deps)
+	root.AddCommand(records.Commands(std)...)
+	root.AddCommand(export.New(std, deps.Machine.Buckets), subjects.New(std))
+	root.AddCommand(mirror.New(std, deps.Machine.WithDefaults().Network))
+	root.AddCommand(admin.Commands(std, deps.Machine.WithDefaults())...)
+	root.AddCommand(more...)
+	root.InitDefaultCompletionCmd()
+	root.InitDefaultHelpCmd()
+	root.SetGlobalNormalizationFunc(resolveFlagAlias)
+	groupByTask(root)
+	for _, c := range root.Commands() {
+		switch c.Name() {
+		case "completion":
+			c.Args, c.RunE = flags.Subcommand, flags.NeedsSubcommand
+		case "help":
+			c.Args = checkHelpTopic
+		}
+	}
+	return root
+}
+
+// Prepare gives the root command of a program the connection flags, the help and the error messages
+// of the CLI.
+func Prepare(root *cobra.Command, deps Deps) {
+	root.SilenceErrors, root.SilenceUsage = true, true
+	root.Args, root.RunE = flags.Subcommand, func(cmd *cobra.Command, _ []string) error { return cmd.Help() }
+	root.SetIn(deps.Streams.In)
+	root.SetOut(deps.Streams.Out)
+	root.SetErr(deps.Streams.Err)
 	root.SetFlagErrorFunc(explainFlagError)
+	useWrappedFlagHelp(root)
 	session.AddServerFlag(root, deps.Transport)
 	root.PersistentFlags().String("profile", "",
 		"`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
@@ -94,25 +117,6 @@ func NewRoot(deps Deps, more ...*cobra.Command) *cobra.Command {
 		"use only the cluster with this `ID`, and no restored one (default: $MALACHI_CLUSTER_ID)")
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
-	root.AddCommand(records.Commands(std)...)
-	root.AddCommand(export.New(std, deps.Machine.Buckets), subjects.New(std))
-	root.AddCommand(mirror.New(std, deps.Machine.WithDefaults().Network))
-	root.AddCommand(admin.Commands(std, deps.Machine.WithDefaults())...)
-	root.AddCommand(more...)
-	root.InitDefaultCompletionCmd()
-	root.InitDefaultHelpCmd()
-	root.SetGlobalNormalizationFunc(resolveFlagAlias)
-	useWrappedFlagHelp(root)
-	groupByTask(root)
-	for _, c := range root.Commands() {
-		switch c.Name() {
-		case "completion":
-			c.Args, c.RunE = flags.Subcommand, flags.NeedsSubcommand
-		case "help":
-			c.Args = checkHelpTopic
-		}
-	}
-	return root
 }
 
 // checkHelpTopic rejects arguments of the help command that do not name a command.

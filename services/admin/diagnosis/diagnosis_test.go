@@ -245,15 +245,17 @@ func TestOnlyTheWorstGroupsAreNamed(t *testing.T) {
 
 func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 	leftOut := map[string]string{
-		"MalachiBackupOld":         "a policy can ask for it, and its other causes have their own checks",
-		"MalachiCompactionBehind":  "only Prometheus can tell it from the first pass over an old topic",
-		"MalachiClusterDown":       "it is the state DOWN, which has other causes",
-		"MalachiBrokerMissing":     "only Prometheus can tell it from MalachiBrokerDown",
-		"MalachiStagingLarge":      "it is harmless unless a disk fills, which has its own checks",
-		"MalachiAccessNotEnforced": "an open cluster works as configured, and the status shows the mode",
-		"MalachiMirrorBehind":      "it concerns a copier or its source, and `mirror status` shows it",
-		"MalachiTopicsNotCopied":   "only a copier sees the source, and `mirror status --from` shows it",
-		"MalachiMirrorStopped":     "it concerns a copier or its source, and `mirror status` shows it",
+		"MalachiBackupOld":           "a policy can ask for it, and its other causes have their own checks",
+		"MalachiCompactionBehind":    "only Prometheus can tell it from the first pass over an old topic",
+		"MalachiClusterDown":         "it is the state DOWN, which has other causes",
+		"MalachiBrokerMissing":       "only Prometheus can tell it from MalachiBrokerDown",
+		"MalachiStagingLarge":        "it is harmless unless a disk fills, which has its own checks",
+		"MalachiAccessNotEnforced":   "an open cluster works as configured, and the status shows the mode",
+		"MalachiMirrorBehind":        "it concerns a copier or its source, and `mirror status` shows it",
+		"MalachiTableBehind":         "only malachi-iceberg sees its tables",
+		"MalachiTableErasurePending": "only malachi-iceberg sees its tables",
+		"MalachiTopicsNotCopied":     "only a copier sees the source, and `mirror status --from` shows it",
+		"MalachiMirrorStopped":       "it concerns a copier or its source, and `mirror status` shows it",
 	}
 	thresholds := map[string]string{
 		"MalachiErasureIncomplete": fmt.Sprintf("> %d\n", maxErasureSeconds),

@@ -181,6 +181,18 @@ func Absolute(raw string) string {
 	return u.String()
 }
 
+// OrDirectory returns the URL for a destination that is a URL or the path of a directory. A
+// mistyped URL, such as s3:/bucket, does not become a directory.
+func OrDirectory(destination string) string {
+	if first, _, _ := strings.Cut(destination, "/"); strings.Contains(first, ":") {
+		return destination
+	}
+	if path, err := filepath.Abs(destination); err == nil { // otherwise opening it fails
+		destination = path
+	}
+	return (&url.URL{Scheme: "dir", OmitHost: true, Path: destination}).String()
+}
+
 func unwrapURLError(err error) error {
 	var ue *url.Error
 	if errors.As(err, &ue) {

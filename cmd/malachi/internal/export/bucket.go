@@ -5,26 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/url"
-	"path/filepath"
-	"strings"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
-
-// openDestination opens a bucket URL or a directory.
-func openDestination(ctx context.Context, buckets bucketurl.Opener, to string) (*bucketurl.Bucket, error) {
-	// A mistyped URL, such as s3:/bucket, must not become a local directory.
-	if first, _, _ := strings.Cut(to, "/"); !strings.Contains(first, ":") {
-		dir, err := filepath.Abs(to)
-		if err != nil {
-			return nil, err
-		}
-		to = (&url.URL{Scheme: "dir", OmitHost: true, Path: dir}).String()
-	}
-	return buckets.Open(ctx, to)
-}
 
 // bucketStore implements store.
 type bucketStore struct{ bucket objectstore.Bucket }

@@ -167,7 +167,7 @@ func (o *options) exportTopic(
 			return o.explainError(s, err)
 		}
 	}
-	bucket, err := openDestination(ctx, o.buckets, o.to)
+	bucket, err := o.buckets.Open(ctx, bucketurl.OrDirectory(o.to))
 	if err != nil {
 		return err
 	}
@@ -191,7 +191,7 @@ func (o *options) exportTopic(
 		decoder.MayHaveBinaryKeys = !codec.HasKeySubject(ctx, s, topic)
 		decoder.Configure(&cfg)
 		decoder.ResolveFilter(ctx, s, topic, &cfg.Filter)
-		e.typed = newTable(decoder, say)
+		e.typed = newConverter(decoder, o.format.Value, say)
 	}
 	e.log.spec.ByTimestamp = o.byTimestamp
 	resumed, err := e.open(ctx, cfg.From)
@@ -212,7 +212,7 @@ func (o *options) exportTopic(
 	stop := report.watch(ctx, &e)
 	interrupted, err := e.run(ctx, cfg)
 	stop()
-	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) && e.typed.failure() != nil { // during a lookup
+	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) && e.typed.Err() != nil { // during a lookup
 		interrupted, err = true, nil
 	}
 	if err != nil {

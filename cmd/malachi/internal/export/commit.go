@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -90,7 +91,7 @@ type commit struct {
 	Dates  []string `json:"dates,omitempty"`
 	Gaps   []gap    `json:"gaps,omitempty"`
 	// Columns are those of the values' fields, in all files so far.
-	Columns []*column `json:"columns,omitempty"`
+	Columns []*rows.Column `json:"columns,omitempty"`
 }
 
 // gap describes records that could not be exported.
@@ -134,7 +135,7 @@ type commitLog struct {
 	warn  func(format string, args ...any)
 	last  commit // its Number is 0 before the first commit
 	// columns are stored by the next commit.
-	columns []*column
+	columns []*rows.Column
 }
 
 // resume loads the newest commit, if there is one, and publishes its files.
@@ -193,7 +194,7 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 		return err
 	}
 	var c commit
-	if err = json.Unmarshal(data, &c); err == nil && !areValid(c.Columns) {
+	if err = json.Unmarshal(data, &c); err == nil && !rows.AreValid(c.Columns) {
 		err = storage.ErrCorrupt
 	}
 	switch {

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
@@ -28,7 +29,7 @@ import (
 const maxBuffer = 32 << 20
 
 // sequencesPerCommit is the number of values of row.Sequence that each commit has. It must exceed
-// maxBuffer/rowOverhead.
+// maxBuffer/rows.RowOverhead.
 const sequencesPerCommit = 1_000_000
 
 // retryDelay is the pause after a read has exhausted the client's own retries.
@@ -48,7 +49,7 @@ type exporter struct {
 	now       func() time.Time
 	interval  time.Duration
 	maxBuffer int
-	typed     *table          // nil without --decode
+	typed     *rows.Converter // nil without --decode
 	writing   context.Context // of the writes, which outlast an interrupt; may be nil
 
 	rows      map[string][]row // by date
@@ -67,7 +68,7 @@ func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, e
 	e.flushedAt = e.now()
 	if err := e.log.resume(ctx); err != nil || e.log.last.Number > 0 {
 		if e.typed != nil {
-			e.typed.restore(e.log.last.Columns)
+			e.typed.Restore(e.log.last.Columns)
 		}
 		return err == nil, err
 	}
@@ -120,7 +121,7 @@ func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) 
 	cfg.IDs = true
 	cfg.OnGap = e.addTopicGap
 	cfg.OnPage = func() error {
-		if e.buffered >= e.maxBuffer || e.now().Sub(e.flushedAt) >= e.interval || e.typed.failure() != nil {
+		if e.buffered >= e.maxBuffer || e.now().Sub(e.flushedAt) >= e.interval || e.typed.Err() != nil {
 			flushErr = e.flush(writing, c.Cursor())
 		}
 		return flushErr
@@ -154,15 +155,19 @@ func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) 
 
 func (e *exporter) addRecord(record *client.Record) {
 	e.read.Add(1)
-	r, size := newRow(record)
-	r.Sequence = (e.log.last.Number+1)*sequencesPerCommit + int64(e.records)
+	sequence := (e.log.last.Number+1)*sequencesPerCommit + int64(e.records)
 	e.records++
-	date := r.AppendTime.Format(time.DateOnly)
+	date := record.AppendTime.UTC().Format(time.DateOnly)
 	if e.log.spec.ByTimestamp {
-		date = r.Time.Format(time.DateOnly)
+		date = record.Time.UTC().Format(time.DateOnly)
 	}
+	var r row
+	var size int
 	if e.typed != nil {
-		r, size = e.typed.convert(record, &r, e.log.spec.Format)
+		r.cells, size = e.typed.Convert(record, sequence)
+	} else {
+		r, size = newRow(record)
+		r.Sequence = sequence
 	}
 	e.rows[date] = append(e.rows[date], r)
 	e.buffered += size
@@ -188,18 +193,18 @@ func (e *exporter) addTopicGap(g client.Gap) {
 
 func (e *exporter) addGap(g gap) {
 	e.gaps = append(e.gaps, g)
-	e.buffered += rowOverhead
+	e.buffered += rows.RowOverhead
 }
 
 // flush commits the buffer, which must hold exactly the records between the last commit and cursor.
 func (e *exporter) flush(ctx context.Context, cursor string) error {
 	e.flushedAt = e.now()
-	if err := e.typed.failure(); err != nil || (e.buffered == 0 && cursor == e.log.last.Cursor) {
+	if err := e.typed.Err(); err != nil || (e.buffered == 0 && cursor == e.log.last.Cursor) {
 		return err
 	}
 	write := writeRows
 	if e.typed != nil {
-		write, e.log.columns = e.typed.writeRows, e.typed.root.Fields
+		write, e.log.columns = e.writeTypedRows, e.typed.Fields()
 	}
 	var files []file
 	for _, date := range slices.Sorted(maps.Keys(e.rows)) {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/e2e/inv"
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/storage"
@@ -92,7 +93,7 @@ func TestResumesInsideABatch(t *testing.T) {
 		bucket.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Skip: 3 + run%4})
 		e := newExporter(t, bucket, "jsonl", script{})
 		e.log.run = fmt.Sprint(run)
-		e.maxBuffer = 7 * rowOverhead
+		e.maxBuffer = 7 * rows.RowOverhead
 		e.consume = func(cfg client.ConsumeConfig) (consumer, error) { return c.Consume("t", cfg) }
 		err := runExport(ctx, e)
 		if done = err == nil; (!done && !errors.Is(err, objectstore.ErrDenied)) || run > len(records) {
@@ -281,7 +282,7 @@ func TestDuckDBReadsTheFiles(t *testing.T) {
 	}
 	for format, decode := range map[string]string{"parquet": "b", "jsonl": "from_base64(b)"} {
 		dir := t.TempDir()
-		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
+		bucket, err := bucketurl.Open(t.Context(), bucketurl.OrDirectory(filepath.Join(dir, "orders")))
 		check(t, err)
 		check(t, runExport(t.Context(), newExporter(t, bucket, format, script{records: records})))
 		check(t, bucket.Close())

@@ -15,6 +15,7 @@ import (
 	"github.com/parquet-go/parquet-go/format"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -38,7 +39,7 @@ func exportInRuns(t *testing.T, b objectstore.Bucket, format string, version int
 	}
 	for part := range slices.Chunk(records, 21) {
 		e := newExporter(t, b, format, script{records: part})
-		e.maxBuffer = 8 * rowOverhead
+		e.maxBuffer = 8 * rows.RowOverhead
 		check(t, runExport(t.Context(), e))
 		if e.log.last.Version != version {
 			t.Fatalf("the export has version %d, want %d", e.log.last.Version, version)
@@ -60,7 +61,7 @@ func readFiles(t *testing.T, b objectstore.Bucket) (files [][]byte) {
 
 func TestSequenceRisesAcrossDatesCommitsAndRuns(t *testing.T) {
 	inv.Covers(t, "INV-F5")
-	if maxBuffer/rowOverhead >= sequencesPerCommit {
+	if maxBuffer/rows.RowOverhead >= sequencesPerCommit {
 		t.Error("a commit can have more records than sequences")
 	}
 	bucket := memstore.New(memstore.Config{})
@@ -116,7 +117,7 @@ func TestDocumentedQueriesReturnTheLastValues(t *testing.T) {
 		text    string // whose first query is run
 	}{{"parquet", stateVersion, section}, {"jsonl", stateVersion, section}, {"parquet", 1, string(upgradeGuide)}} {
 		dir := t.TempDir()
-		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
+		bucket, err := bucketurl.Open(t.Context(), bucketurl.OrDirectory(filepath.Join(dir, "orders")))
 		check(t, err)
 		exportInRuns(t, bucket, c.format, c.version)
 		check(t, bucket.Close())

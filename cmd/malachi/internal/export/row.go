@@ -10,6 +10,7 @@ import (
 	"github.com/parquet-go/parquet-go"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 )
 
 // row is the schema of both formats.
@@ -44,12 +45,6 @@ type header struct {
 	ValueBytes []byte  `json:"value_bytes" parquet:"value_bytes,optional"`
 }
 
-// The approximate memory of an empty row and an empty header, in bytes.
-const (
-	rowOverhead    = 224
-	headerOverhead = 64
-)
-
 // newRow copies a record, which would keep its whole page in memory, and returns the copy's size.
 func newRow(r *client.Record) (out row, size int) {
 	out.content = content{
@@ -69,9 +64,9 @@ func newRow(r *client.Record) (out row, size int) {
 		if !r.IsNull(h) {
 			out.Headers[i].Value, out.Headers[i].ValueBytes = copyPayload(h.Value)
 		}
-		size += headerOverhead + len(h.Key) + len(h.Value)
+		size += rows.HeaderOverhead + len(h.Key) + len(h.Value)
 	}
-	return out, size + rowOverhead + len(r.Key) + len(r.Value)
+	return out, size + rows.RowOverhead + len(r.Key) + len(r.Value)
 }
 
 func copyPayload(b []byte) (text *string, binary []byte) {
@@ -82,26 +77,26 @@ func copyPayload(b []byte) (text *string, binary []byte) {
 }
 
 // writeRows encodes a file of the export that last belongs to.
-func writeRows(w io.Writer, last *commit, rows []row) error {
+func writeRows(w io.Writer, last *commit, file []row) error {
 	if last.Version >= sequenceVersion {
-		return writeFormat(w, last.Format, rows)
+		return writeFormat(w, last.Format, file)
 	}
-	contents := make([]content, len(rows))
-	for i := range rows {
-		contents[i] = rows[i].content
+	contents := make([]content, len(file))
+	for i := range file {
+		contents[i] = file[i].content
 	}
 	return writeFormat(w, last.Format, contents)
 }
 
-func writeFormat[T any](w io.Writer, format string, rows []T) error {
+func writeFormat[T any](w io.Writer, format string, file []T) error {
 	if format == "jsonl" {
-		return writeJSONLines(w, rows)
+		return writeJSONLines(w, file)
 	}
-	return writeParquet(w, rows)
+	return writeParquet(w, file)
 }
 
-func writeParquet[T any](w io.Writer, rows []T) error {
-	return parquet.Write(w, rows, parquetOptions()...)
+func writeParquet[T any](w io.Writer, file []T) error {
+	return parquet.Write(w, file, parquetOptions()...)
 }
 
 func parquetOptions() []parquet.WriterOption {
@@ -113,11 +108,11 @@ func parquetOptions() []parquet.WriterOption {
 	}
 }
 
-func writeJSONLines[T any](w io.Writer, rows []T) error {
+func writeJSONLines[T any](w io.Writer, file []T) error {
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false)
-	for i := range rows {
-		if err := encoder.Encode(&rows[i]); err != nil {
+	for i := range file {
+		if err := encoder.Encode(&file[i]); err != nil {
 			return err
 		}
 	}

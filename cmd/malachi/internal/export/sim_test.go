@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -196,7 +197,7 @@ func (w *world) export(next func() fault) error {
 			clock = clock.Add(time.Second)
 			return clock
 		},
-		interval: 2 * time.Second, maxBuffer: 4 * rowOverhead,
+		interval: 2 * time.Second, maxBuffer: 4 * rows.RowOverhead,
 	}
 	_, err := e.open(w.t.Context(), client.Earliest())
 	if w.follows {

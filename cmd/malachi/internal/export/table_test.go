@@ -2,6 +2,7 @@ package export
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/formats"
@@ -52,9 +54,12 @@ func newTypedExporter(
 	records []client.Record,
 ) *exporter {
 	e := newExporter(t, b, format, script{records: records})
-	e.log.spec.Decode, e.typed = true, newTable(codec.NewDecoderWith(t.Context(), nil, find), t.Logf)
+	e.log.spec.Decode, e.typed = true, newConverter(codec.NewDecoderWith(t.Context(), nil, find), format, t.Logf)
 	return e
 }
+
+// incomplete is the _error of a value that was decoded.
+const incomplete = "a part of the value fits no column: see _value"
 
 func avroRecord(fields string) string {
 	return `{"type":"record","name":"R","fields":[` + fields + `]}`
@@ -194,10 +199,10 @@ var connectDecimal = avroRecord(`{"name":"a","type":{"type":"bytes","logicalType
 
 func TestResumedExportKeepsItsTextColumnOfDecimals(t *testing.T) {
 	var all schemas
-	table := newTable(codec.NewDecoderWith(t.Context(), nil, all.find), t.Logf)
-	table.restore([]*column{{Name: "a", Field: "a", Kind: shape.String}})
-	r, _ := table.convert(&all.encode(t, schema.Avro, connectDecimal, `{"a":9.5}`)[0], new(row), "parquet")
-	if fields := r.cells[len(listRecordColumns()):]; len(fields) != 1 || fields[0] != "9.50" {
+	table := rows.NewConverter(codec.NewDecoderWith(t.Context(), nil, all.find), rows.Parquet)
+	table.Restore([]*rows.Column{{Name: "a", Field: "a", Kind: shape.String}})
+	cells, _ := table.Convert(&all.encode(t, schema.Avro, connectDecimal, `{"a":9.5}`)[0], 0)
+	if fields := cells[len(rows.Parquet.ListRecordColumns()):]; len(fields) != 1 || fields[0] != "9.50" {
 		t.Errorf("got %v", fields)
 	}
 }
@@ -205,15 +210,15 @@ func TestResumedExportKeepsItsTextColumnOfDecimals(t *testing.T) {
 func TestRoundedValueIsKeptWithoutAnError(t *testing.T) {
 	const source = `{"properties":{"x":{"type":"number"},"at":{"type":"string","format":"date-time"}}}`
 	var all schemas
-	table := newTable(codec.NewDecoderWith(t.Context(), nil, all.find), t.Logf)
 	for value, roundedIn := range map[string]string{
 		`{"x":-0.0250E+3,"at":"2026-01-31T12:00:00.000001Z"}`: "",
 		`{"x":0.12345678901234567890123}`:                     "parquet jsonl",
 		`{"at":"2026-01-31T12:00:00.000000001Z"}`:             "parquet",
 	} {
 		for _, format := range []string{"parquet", "jsonl"} {
-			r, _ := table.convert(&all.encode(t, schema.JSON, source, value)[0], new(row), format)
-			kept, problem := r.cells[2], r.cells[len(listRecordColumns())-1]
+			table := newConverter(codec.NewDecoderWith(t.Context(), nil, all.find), format, t.Logf)
+			cells, _ := table.Convert(&all.encode(t, schema.JSON, source, value)[0], 0)
+			kept, problem := cells[2], cells[len(rows.Parquet.ListRecordColumns())-1]
 			if (kept == value) != strings.Contains(roundedIn, format) || problem != nil {
 				t.Errorf("%s in %s: _value is %v, and _error is %v", value, format, kept, problem)
 			}
@@ -226,13 +231,15 @@ func TestExportPassesNoRecordDuringARegistryOutage(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var all schemas
 			failures, bucket := 1000, memstore.New(memstore.Config{})
-			e := newTypedExporter(t, bucket, "jsonl", func(name schema.Name) (schema.Compiled, error) {
+			decoder := codec.NewDecoderWith(t.Context(), nil, func(name schema.Name) (schema.Compiled, error) {
 				if failures--; failures > 0 {
 					return schema.Compiled{}, &client.Error{Reason: v1.Reason_UNAVAILABLE}
 				}
 				return all.find(name)
-			}, all.encode(t, schema.Avro, `"int"`, `7`))
-			(&options{follow: follow}).configureDecoder(e.typed.decoder, t.Logf)
+			})
+			(&options{follow: follow}).configureDecoder(decoder, t.Logf)
+			e := newTypedExporter(t, bucket, "jsonl", nil, all.encode(t, schema.Avro, `"int"`, `7`))
+			e.typed = newConverter(decoder, "jsonl", t.Logf)
 			err := runExport(t.Context(), e)
 			rows := bytes.Join(readFiles(t, bucket), nil)
 			hasWaited := err == nil && bytes.Contains(rows, []byte(`"value":7`))
@@ -273,7 +280,7 @@ func TestDuckDBReadsTypedColumns(t *testing.T) {
 	var all schemas
 	for _, c := range append(listTypedCases(t, &all), listExactCases(t, &all)...) {
 		dir := t.TempDir()
-		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
+		bucket, err := bucketurl.Open(t.Context(), bucketurl.OrDirectory(filepath.Join(dir, "orders")))
 		check(t, err)
 		for _, records := range c.runs {
 			check(t, runExport(t.Context(), newTypedExporter(t, bucket, "parquet", all.find, records)))
@@ -298,7 +305,9 @@ func TestColumnsOfAHugeSchemaAreBounded(t *testing.T) {
 	records := all.encode(t, schema.Avro, text, `{"a":null,"b":{"a":null,"b":null}}`)
 	e := newTypedExporter(t, memstore.New(memstore.Config{}), "parquet", all.find, records)
 	check(t, runExport(t.Context(), e))
-	if n := e.typed.root.count() - 1; n > maxColumns || !areValid(e.log.last.Columns) {
+	stored, err := json.Marshal(e.log.last.Columns)
+	check(t, err)
+	if n := bytes.Count(stored, []byte(`"kind"`)); n > 2000 || !rows.AreValid(e.log.last.Columns) {
 		t.Errorf("%d columns, or invalid ones", n)
 	}
 }

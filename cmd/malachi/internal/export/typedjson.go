@@ -8,12 +8,13 @@ import (
 	"math"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-func writeCellsAsJSON(w io.Writer, all *column, rows []row) error {
+func writeCellsAsJSON(w io.Writer, all *rows.Column, file []row) error {
 	var line []byte
-	for _, r := range rows {
+	for _, r := range file {
 		line = append(appendCell(line[:0], all, r.cells), '\n')
 		if _, err := w.Write(line); err != nil {
 			return err
@@ -27,7 +28,7 @@ func appendString(b []byte, text string) []byte {
 	return b
 }
 
-func appendCell(b []byte, c *column, cell any) []byte {
+func appendCell(b []byte, c *rows.Column, cell any) []byte {
 	switch v := cell.(type) {
 	case nil:
 		return append(b, "null"...)
@@ -41,9 +42,9 @@ func appendCell(b []byte, c *column, cell any) []byte {
 	case []byte:
 		return appendString(b, base64.StdEncoding.EncodeToString(v))
 	case time.Time:
-		return appendString(b, v.Format(timeLayouts[c.Kind]))
-	case decimal:
-		return append(b, v.text...)
+		return appendString(b, rows.FormatTime(c.Kind, v))
+	case rows.Decimal:
+		return append(b, v.Text...)
 	case float64:
 		if math.IsNaN(v) || math.IsInf(v, 0) {
 			return appendString(b, jsontext.Float(v).String())
@@ -54,7 +55,7 @@ func appendCell(b []byte, c *column, cell any) []byte {
 }
 
 // appendCells appends a list, a map or a record.
-func appendCells(b []byte, c *column, cells []any) []byte {
+func appendCells(b []byte, c *rows.Column, cells []any) []byte {
 	brackets := "{}"
 	if c.Kind == shape.List {
 		brackets = "[]"

@@ -8,14 +8,12 @@ import (
 
 	"github.com/parquet-go/parquet-go"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-// decimalBytes holds decimalDigits.
-const decimalBytes = 16
-
-// leafNode returns nil for a kind that is nested or unknown.
-func (c *column) leafNode() parquet.Node {
+// toLeafNode returns nil for a kind that is nested or unknown.
+func toLeafNode(c *rows.Column) parquet.Node {
 	switch c.Kind {
 	case shape.Boolean:
 		return parquet.Leaf(parquet.BooleanType)
@@ -26,7 +24,7 @@ func (c *column) leafNode() parquet.Node {
 	case shape.Double:
 		return parquet.Leaf(parquet.DoubleType)
 	case shape.Decimal:
-		return parquet.Decimal(c.Scale, decimalDigits, parquet.FixedLenByteArrayType(decimalBytes))
+		return parquet.Decimal(c.Scale, rows.DecimalDigits, parquet.FixedLenByteArrayType(rows.DecimalBytes))
 	case shape.String, shape.JSON:
 		return parquet.String()
 	case shape.Bytes:
@@ -50,28 +48,28 @@ type orderedGroup struct {
 // Fields implements parquet.Node.
 func (g orderedGroup) Fields() []parquet.Field { return slices.Clone(g.fields) }
 
-// node returns the type of a column. Everything in it is optional, except the keys of maps.
-func (c *column) node() parquet.Node {
+// toNode returns the type of a column. Everything in it is optional, except the keys of maps.
+func toNode(c *rows.Column) parquet.Node {
 	switch c.Kind {
 	case shape.List:
-		return parquet.List(parquet.Optional(c.Items.node()))
+		return parquet.List(parquet.Optional(toNode(c.Items)))
 	case shape.Map:
-		return parquet.Map(parquet.String(), parquet.Optional(c.Items.node()))
+		return parquet.Map(parquet.String(), parquet.Optional(toNode(c.Items)))
 	case shape.Record:
 		g := orderedGroup{Group: parquet.Group{}}
 		for _, f := range c.Fields {
-			g.Group[f.Name] = parquet.Optional(f.node())
+			g.Group[f.Name] = parquet.Optional(toNode(f))
 			g.fields = append(g.fields, parquet.Group{f.Name: g.Group[f.Name]}.Fields()...)
 		}
 		return g
 	}
-	return c.leafNode()
+	return toLeafNode(c)
 }
 
-func writeCellsAsParquet(w io.Writer, all *column, rows []row) error {
-	out := parquet.NewWriter(w, append(parquetOptions(), parquet.NewSchema("row", all.node()))...)
+func writeCellsAsParquet(w io.Writer, all *rows.Column, file []row) error {
+	out := parquet.NewWriter(w, append(parquetOptions(), parquet.NewSchema("row", toNode(all)))...)
 	var s shredder
-	for _, r := range rows {
+	for _, r := range file {
 		s.addFields(all, r.cells, levels{}, 0)
 		if _, err := out.WriteRows([]parquet.Row{s.takeRow()}); err != nil {
 			return err
@@ -110,7 +108,7 @@ func (s *shredder) addValue(v parquet.Value, at levels, leaf int) (next int) {
 	return leaf + 1
 }
 
-func (s *shredder) addFields(c *column, cells []any, at levels, leaf int) (next int) {
+func (s *shredder) addFields(c *rows.Column, cells []any, at levels, leaf int) (next int) {
 	for i, f := range c.Fields {
 		var cell any
 		if i < len(cells) {
@@ -122,7 +120,7 @@ func (s *shredder) addFields(c *column, cells []any, at levels, leaf int) (next 
 }
 
 // add takes the number of the column's first leaf, and returns that after its last.
-func (s *shredder) add(c *column, cell any, at levels, leaf int) (next int) {
+func (s *shredder) add(c *rows.Column, cell any, at levels, leaf int) (next int) {
 	if cell != nil {
 		at.definition++
 	}
@@ -160,12 +158,12 @@ func toParquet(kind shape.Kind, cell any) parquet.Value {
 		return parquet.Int64Value(v)
 	case uint64:
 		return parquet.Int64Value(int64(v))
-	case decimal:
-		n := v.unscaled
+	case rows.Decimal:
+		n := v.Unscaled
 		if n.Sign() < 0 { // two's complement
-			n = new(big.Int).Add(n, new(big.Int).Lsh(big.NewInt(1), 8*decimalBytes))
+			n = new(big.Int).Add(n, new(big.Int).Lsh(big.NewInt(1), 8*rows.DecimalBytes))
 		}
-		return parquet.FixedLenByteArrayValue(n.FillBytes(make([]byte, decimalBytes)))
+		return parquet.FixedLenByteArrayValue(n.FillBytes(make([]byte, rows.DecimalBytes)))
 	case time.Time:
 		if kind == shape.Date {
 			return parquet.Int32Value(int32(v.Unix() / (24 * 60 * 60)))

@@ -64,7 +64,7 @@ func (s assessor) assess(ctx context.Context, mirrors []*v1.Mirror) (*assessment
 		patience = retryPatience
 	}
 	names := listNames(mirrors)
-	expected := slices.Compact(slices.Sorted(slices.Values(append(s.selected.listLiterals(), names...))))
+	expected := slices.Compact(slices.Sorted(slices.Values(append(s.selected.ListLiterals(), names...))))
 	cluster, err := s.describeSource(ctx, expected, patience)
 	if err != nil {
 		return nil, err

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
@@ -22,9 +24,9 @@ const (
 	settingsInterval = time.Minute
 )
 
-func selectTopics(cluster *source.Cluster, selected patterns) (names []string) {
+func selectTopics(cluster *source.Cluster, selected flags.Patterns) (names []string) {
 	for _, name := range slices.Sorted(maps.Keys(cluster.Topics)) {
-		if selected.matches(name) && !cluster.Topics[name].IsInternal {
+		if selected.Matches(name) && !cluster.Topics[name].IsInternal {
 			names = append(names, name)
 		}
 	}
@@ -197,7 +199,7 @@ func (r *runner) takeEnds(t *topic, m *v1.Mirror) {
 	for i, listed := range m.GetPartitions() {
 		if i == len(t.partitions) {
 			at := place{t.name, int32(i)}
-			cfg := copier.Config{Skips: r.skips[at], AcceptGap: r.acceptGap.matches(t.name)}
+			cfg := copier.Config{Skips: r.skips[at], AcceptGap: r.acceptGap.Matches(t.name)}
 			t.partitions = append(t.partitions,
 				&part{place: at, owner: t, machine: copier.New(cfg), at: source.Partition{Leader: source.NoLeader}})
 		}
@@ -262,4 +264,18 @@ func (r *runner) followTopic(
 		r.log.warn(ctx, "waiting for the source", fmt.Errorf("partition %s has no leader", leaderless[0]))
 	}
 	return true
+}
+
+// tellUnmatched names each pattern of --topics that selects no topic.
+func (c *clusters) tellUnmatched(cluster *source.Cluster, selected flags.Patterns) {
+	for _, one := range selected {
+		if one.Excludes || len(selectTopics(cluster, flags.Patterns{one})) > 0 {
+			continue
+		}
+		text := "no topic that the source shows to this user matches yet"
+		if strings.Contains(one.Text, ".*") || strings.ContainsAny(one.Text, `^$+?|()[]\`) {
+			text += ": patterns are not regular expressions, and only * and a leading ! are special, as in 'orders*'"
+		}
+		c.log.tell("--topics "+one.Text, text)
+	}
 }

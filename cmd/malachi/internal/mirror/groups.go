@@ -36,7 +36,7 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 		isWanted[name] = true
 	}
 	selectsTopic := func(name string) bool { return isWanted[name] }
-	commits, listed, err := c.source.ReadCommits(ctx, c.groups.matches, selectsTopic)
+	commits, listed, err := c.source.ReadCommits(ctx, c.groups.Matches, selectsTopic)
 	if err != nil {
 		c.listedGroups.Store(nil)
 		return commits, err

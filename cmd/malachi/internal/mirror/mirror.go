@@ -83,11 +83,11 @@ func (f *sourceFlags) addAssessed(cmd *cobra.Command) {
 }
 
 // parseTopics returns the topics that the arguments or --topics select, or else all.
-func (f sourceFlags) parseTopics(cmd *cobra.Command, names []string) (patterns, error) {
+func (f sourceFlags) parseTopics(cmd *cobra.Command, names []string) (flags.Patterns, error) {
 	if !cmd.Flags().Changed("topics") {
-		return parsePatterns(cmp.Or(strings.Join(names, ","), "*")), nil
+		return flags.ParsePatterns(cmp.Or(strings.Join(names, ","), "*")), nil
 	}
-	selected := parsePatterns(f.topics)
+	selected := flags.ParsePatterns(f.topics)
 	if len(names) > 0 || len(selected) == 0 {
 		return nil, exit.Usage("either name the topics, or pass patterns in --topics, such as --topics 'orders*'")
 	}
@@ -119,7 +119,7 @@ type clusters struct {
 	converters *source.Converters
 	schemas    *subjects.Follower // nil without --registry
 	// selected are the topics, and groups the consumer groups, that the command is about.
-	selected, groups patterns
+	selected, groups flags.Patterns
 	// hasTopicsFlag means that the user expects a mirror of every selected topic.
 	hasTopicsFlag bool
 	log           *notices
@@ -133,7 +133,10 @@ type clusters struct {
 
 // open does no network I/O with the source. The caller must close the result.
 func (f sourceFlags) open(cmd *cobra.Command, network machine.Network, names ...string) (_ *clusters, err error) {
-	c := &clusters{groups: parsePatterns(f.groups), log: &notices{w: cmd.ErrOrStderr(), last: map[string]string{}}}
+	c := &clusters{
+		groups: flags.ParsePatterns(f.groups),
+		log:    &notices{w: cmd.ErrOrStderr(), last: map[string]string{}},
+	}
 	c.hasTopicsFlag = f.topics != ""
 	c.selected, err = f.parseTopics(cmd, names)
 	if err != nil {
@@ -218,7 +221,7 @@ func (c *clusters) listMirrors(ctx context.Context, topic string) (all []*v1.Mir
 func (c *clusters) findMirrors(ctx context.Context, names []string) (all []*v1.Mirror, _ error) {
 	if len(names) == 0 {
 		listed, err := c.listMirrors(ctx, "")
-		return slices.DeleteFunc(listed, func(m *v1.Mirror) bool { return !c.selected.matches(m.GetTopic()) }), err
+		return slices.DeleteFunc(listed, func(m *v1.Mirror) bool { return !c.selected.Matches(m.GetTopic()) }), err
 	}
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
 		if name == "" {

@@ -91,7 +91,7 @@ func (c *clusters) readStoppedGroup(ctx context.Context, name string) (commits s
 	var hasMembers source.Groups
 	err := c.retrySource(ctx, nil, func(*source.Cluster) (err error) {
 		isNamed := func(other string) bool { return other == name }
-		commits, hasMembers, err = c.source.ReadCommits(ctx, isNamed, c.selected.matches)
+		commits, hasMembers, err = c.source.ReadCommits(ctx, isNamed, c.selected.Matches)
 		return err
 	})
 	switch {

@@ -12,11 +12,13 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/metrics"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/services/telemetry"
 )
 
 // memoryLimit leaves room below 256 MiB for what the Go runtime does not count.
@@ -126,26 +128,21 @@ func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network mach
 
 // run returns nil when ctx ends, or at the end of --exit-at-end. Its goroutines have then ended.
 func (r *runner) run(ctx context.Context, network machine.Network) error {
-	metrics, err := r.openMetrics(ctx)
+	// This comes first, so that /livez responds while the copier waits for a cluster.
+	stopMetrics, err := metrics.Export{
+		Instruments: telemetry.ForCopier(r.readMetrics), Address: r.flags.metrics, Network: network, Session: r.here,
+		Log: r.log.w, Warn: r.log.warn,
+	}.Start(ctx)
 	if err != nil {
 		return err
 	}
-	defer metrics.Close(context.WithoutCancel(ctx))
+	defer stopMetrics()
 	ctx, cancel := context.WithCancel(ctx)
 	r.jobs, ctx = each.WithContext(ctx)
 	defer func() {
 		cancel()
 		_ = r.jobs.Wait() // no job returns an error, but this raises a job's panic
 	}()
-	// This comes first, so that /livez responds while the copier waits for a cluster.
-	if r.flags.metrics != "" {
-		listener, err := listenForMetrics(ctx, network, r.flags.metrics)
-		if err != nil {
-			return err
-		}
-		r.spawn(func() { r.serveMetrics(ctx, listener, metrics.Handler()) })
-	}
-	r.spawn(func() { r.identifyCluster(ctx, metrics) })
 	if err := r.begin(ctx); err != nil {
 		return err
 	}

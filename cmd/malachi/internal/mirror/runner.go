@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
@@ -22,7 +23,7 @@ const interval = 5 * time.Second
 type runner struct {
 	*clusters
 	flags     runFlags
-	acceptGap patterns
+	acceptGap flags.Patterns
 	skips     map[place][]int64
 	initial   map[string]bool // the source's topics at startup
 	jobs      *each.ErrGroup
@@ -56,7 +57,7 @@ type runner struct {
 
 func newRunner(c *clusters, f runFlags, skips map[place][]int64) *runner {
 	return &runner{
-		clusters: c, flags: f, acceptGap: parsePatterns(f.acceptGap), skips: skips,
+		clusters: c, flags: f, acceptGap: flags.ParsePatterns(f.acceptGap), skips: skips,
 		refresh: make(signal, 1), listed: make(signal, 1), layouts: make(chan layoutWork), changed: make(chan struct{}),
 		initial: map[string]bool{}, hasLoop: map[int32]bool{}, topics: map[string]*topic{},
 		skipped: map[string]bool{}, isTaken: map[string]bool{}, retryAt: map[string]time.Time{},

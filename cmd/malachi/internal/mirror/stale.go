@@ -145,14 +145,14 @@ func (c *clusters) findUnlistedGroups(
 		return found, err
 	}
 	existsHere := map[string]bool{} // its keys are all groups to ask for
-	for _, name := range c.groups.listLiterals() {
+	for _, name := range c.groups.ListLiterals() {
 		existsHere[name] = false
 	}
 	for _, g := range here {
 		existsHere[g.GetName()] = true
 	}
 	for _, name := range slices.Sorted(maps.Keys(existsHere)) {
-		isCopied := c.groups.matches(name) && name != mirror.ReportGroup && !slices.Contains(m.GetMovedGroups(), name)
+		isCopied := c.groups.Matches(name) && name != mirror.ReportGroup && !slices.Contains(m.GetMovedGroups(), name)
 		if !isCopied || len(listed[name]) > 0 {
 			continue
 		}

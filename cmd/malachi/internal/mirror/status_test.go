@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 )
 
 func TestStatusShowsLagAndStops(t *testing.T) {
@@ -22,10 +24,10 @@ func TestStatusShowsLagAndStops(t *testing.T) {
 
 func TestExclusionsWinInAnyOrder(t *testing.T) {
 	for list, want := range map[string]string{"a*,!ab": "a", "!ab, a*": "a", "!a*": "b", "a,!a": "", "": "", "!": ""} {
-		p := parsePatterns(list)
-		got := slices.DeleteFunc([]string{"a", "ab", "b"}, func(name string) bool { return !p.matches(name) })
-		if strings.Join(got, " ") != want || len(p.listLiterals()) > 0 {
-			t.Errorf("%q selects %v, and names %v", list, got, p.listLiterals())
+		p := flags.ParsePatterns(list)
+		got := slices.DeleteFunc([]string{"a", "ab", "b"}, func(name string) bool { return !p.Matches(name) })
+		if strings.Join(got, " ") != want || len(p.ListLiterals()) > 0 {
+			t.Errorf("%q selects %v, and names %v", list, got, p.ListLiterals())
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package export
+package rows
 
 import (
 	"bytes"
@@ -16,22 +16,32 @@ import (
 )
 
 // A cell is the value of a column in one row: nil, bool, int64, uint64, float64, string, []byte,
-// time.Time, decimal or []any. A record has its cells by column, and lacks those that were added
+// time.Time, Decimal or []any. A record has its cells by column, and lacks those that were added
 // later. A map has its keys and values alternately.
 
-// decimal is a number with exactly the digits after the point that its column has.
-type decimal struct {
-	text     string
-	unscaled *big.Int
+// Decimal is a number with exactly the digits after the point that its column has.
+type Decimal struct {
+	Text     string
+	Unscaled *big.Int
 }
 
-// cellOverhead is the approximate memory of a cell, in bytes.
-const cellOverhead = 32
+const (
+	// cellOverhead is the approximate memory of a cell, in bytes.
+	cellOverhead = 32
+	// NullBytes is the memory that a table needs for a column of a row or an item, even if it is
+	// null.
+	NullBytes = 8
+	// maxValueBytes bounds the cells of one value. A larger value stays JSON.
+	maxValueBytes = 32 << 20
+)
 
 var timeLayouts = map[shape.Kind]string{
 	shape.Date: time.DateOnly, shape.Time: "15:04:05.999999999", shape.Timestamp: time.RFC3339Nano,
 	shape.LocalTimestamp: "2006-01-02T15:04:05.999999999",
 }
+
+// FormatTime returns a cell of a date or time column as RFC 3339 has it.
+func FormatTime(kind shape.Kind, cell time.Time) string { return cell.Format(timeLayouts[kind]) }
 
 // cellReader turns the JSON of one value into cells. The JSON is valid, so it has no syntax errors.
 type cellReader struct {
@@ -42,6 +52,8 @@ type cellReader struct {
 	// isRounded means that a cell has fewer digits than its value.
 	isRounded  bool
 	keepsNanos bool // of times, in this file format
+	// storesNulls means that each item of a list or a map takes memory in all columns below it.
+	storesNulls bool
 }
 
 func newJSONDecoder(text []byte) *jsontext.Decoder {
@@ -54,7 +66,7 @@ func (r *cellReader) read(b *binding) any {
 	case next == 'n':
 		_ = r.in.SkipValue()
 		return nil
-	case b == nil || r.size > maxBuffer:
+	case b == nil || r.size > maxValueBytes:
 	case b.kind == shape.Record && next == '{':
 		return r.readRecord(b)
 	case b.kind == shape.List && next == '[', b.kind == shape.Map && next == '{':
@@ -62,7 +74,7 @@ func (r *cellReader) read(b *binding) any {
 	case b.kind == shape.Decimal && next == '{':
 		text, _ := r.in.ReadValue()
 		cell := parseScalar(b, formatDecimalMessage(text, b.column.Scale), '0')
-		r.size, r.isIncomplete = r.size+2*decimalDigits, r.isIncomplete || cell == nil
+		r.size, r.isIncomplete = r.size+2*DecimalDigits, r.isIncomplete || cell == nil
 		return cell
 	case b.kind == shape.JSON:
 		text, _ := r.in.ReadValue()
@@ -109,7 +121,7 @@ func formatDecimalMessage(text []byte, scale int) string {
 	}
 	in := json.NewDecoder(bytes.NewReader(text))
 	in.DisallowUnknownFields()
-	if in.Decode(&m) != nil || len(m.Value) > 2*decimalBytes || max(m.Scale, -m.Scale) > 2*decimalDigits {
+	if in.Decode(&m) != nil || len(m.Value) > 2*DecimalBytes || max(m.Scale, -m.Scale) > 2*DecimalDigits {
 		return ""
 	}
 	unscaled := new(big.Int).SetBytes(m.Value)
@@ -149,8 +161,12 @@ func (r *cellReader) readRecord(b *binding) []any {
 
 func (r *cellReader) readItems(b *binding) []any {
 	cells, positions := []any{}, map[string]int{}
+	itemBytes := cellOverhead
+	if r.storesNulls {
+		itemBytes += NullBytes * b.items.column.count()
+	}
 	for _, _ = r.in.ReadToken(); r.hasMore(); {
-		r.size += cellOverhead
+		r.size += itemBytes
 		if b.kind == shape.Map {
 			token, _ := r.in.ReadToken()
 			key := token.String()
@@ -180,8 +196,8 @@ func parseScalar(b *binding, text string, kind jsontext.Kind) any {
 	case to == shape.Decimal:
 		whole, fraction, _ := strings.Cut(text, ".")
 		unscaled, ok := new(big.Int).SetString(whole+fraction, 10)
-		if ok && len(fraction) == b.column.Scale && len(strings.TrimLeft(whole+fraction, "-0")) <= decimalDigits {
-			return decimal{text, unscaled}
+		if ok && len(fraction) == b.column.Scale && len(strings.TrimLeft(whole+fraction, "-0")) <= DecimalDigits {
+			return Decimal{text, unscaled}
 		}
 	case timeLayouts[to] != "":
 		if at, err := time.Parse(timeLayouts[to], text); err == nil {

@@ -1,4 +1,4 @@
-package export
+package rows
 
 import (
 	"fmt"
@@ -18,8 +18,10 @@ const (
 	maxBindings = 5 * maxColumns
 	// maxNameBytes is the longest name of a field that gets a column.
 	maxNameBytes = 255
-	// decimalDigits is the precision of all decimal columns. Larger decimals become strings.
-	decimalDigits = 38
+	// DecimalDigits is the precision of all decimal columns. Larger decimals become strings.
+	DecimalDigits = 38
+	// DecimalBytes holds DecimalDigits.
+	DecimalBytes = 16
 	// unknownPrecision is what Kafka Connect declares for a decimal without a precision.
 	unknownPrecision = 64
 	// widestScale is the scale for decimals that each have their own. It leaves room for any 64-bit
@@ -27,35 +29,40 @@ const (
 	widestScale = 18
 )
 
-// column holds the values of a field. Commits store it. Columns are never removed or reordered, and
-// the only change of a kind is from Integer to Double.
-type column struct {
+// Column holds the values of a field. Exports and tables store it. Columns are never removed or
+// reordered, and the only change of a kind is from Integer to Double.
+type Column struct {
 	Name string `json:"name,omitempty"`
 	// Field is the name in the schemas. A field has several columns if its type has changed.
 	Field  string     `json:"field,omitempty"`
 	Kind   shape.Kind `json:"kind"`
 	Scale  int        `json:"scale,omitempty"`
-	Fields []*column  `json:"fields,omitempty"`
-	Items  *column    `json:"items,omitempty"`
+	Fields []*Column  `json:"fields,omitempty"`
+	Items  *Column    `json:"items,omitempty"`
 }
 
-// areValid checks the columns of a commit.
-func areValid(columns []*column) bool {
-	return !slices.ContainsFunc(columns, func(c *column) bool {
+var leafKinds = []shape.Kind{
+	shape.Boolean, shape.Integer, shape.Unsigned, shape.Double, shape.Decimal, shape.String, shape.JSON, shape.Bytes,
+	shape.Date, shape.Time, shape.Timestamp, shape.LocalTimestamp,
+}
+
+// AreValid checks stored columns.
+func AreValid(columns []*Column) bool {
+	return !slices.ContainsFunc(columns, func(c *Column) bool {
 		switch {
 		case c == nil:
 			return true
 		case c.Kind == shape.Record:
-			return len(c.Fields) == 0 || !areValid(c.Fields)
+			return len(c.Fields) == 0 || !AreValid(c.Fields)
 		case c.Kind == shape.List || c.Kind == shape.Map:
-			return !areValid([]*column{c.Items})
+			return !AreValid([]*Column{c.Items})
 		}
-		return c.Scale < 0 || c.Scale > decimalDigits || c.leafNode() == nil
+		return c.Scale < 0 || c.Scale > DecimalDigits || !slices.Contains(leafKinds, c.Kind)
 	})
 }
 
 // count returns the number of columns in and below c.
-func (c *column) count() int {
+func (c *Column) count() int {
 	n := 1
 	if c.Items != nil {
 		n += c.Items.count()
@@ -68,7 +75,7 @@ func (c *column) count() int {
 
 // binding says where the values of one type of one schema go.
 type binding struct {
-	column *column
+	column *Column
 	kind   shape.Kind // of the values, which can differ from that of the column
 	index  int        // of the column in its record
 	items  *binding
@@ -80,6 +87,7 @@ type binding struct {
 
 // binder fits the types of one schema into the columns, which it extends.
 type binder struct {
+	format   Format
 	free     int // columns
 	bindings int
 	path     []*shape.Type // the enclosing types
@@ -88,7 +96,7 @@ type binder struct {
 }
 
 // resolve returns the type that a column needs, and the schema's own types that it stands for.
-func (b *binder) resolve(c *column, t *shape.Type) (*shape.Type, []*shape.Type) {
+func (b *binder) resolve(c *Column, t *shape.Type) (*shape.Type, []*shape.Type) {
 	alternatives := t.ListAlternatives()
 	isRecursive := slices.ContainsFunc(alternatives, func(t *shape.Type) bool { return slices.Contains(b.path, t) })
 	// A column that an earlier version made for a decimal keeps its kind, and so stays filled.
@@ -97,7 +105,8 @@ func (b *binder) resolve(c *column, t *shape.Type) (*shape.Type, []*shape.Type) 
 	case mayBeDecimal && t.IsDecimal:
 		t = &shape.Type{Kind: shape.Decimal, Scale: widestScale}
 	case mayBeDecimal && t.Kind == shape.Decimal && t.Precision == unknownPrecision && t.Scale <= widestScale:
-	case t.Kind == shape.Decimal && t.Precision > decimalDigits:
+	case t.Kind == shape.Decimal && t.Precision > DecimalDigits,
+		t.Kind == shape.Time && b.format == Iceberg: // Spark cannot read a table that has such a column
 		t = &shape.Type{Kind: shape.String}
 	case isRecursive, t.Kind == shape.Record && len(t.Fields) == 0,
 		b.depth >= maxColumnDepth && (t.Kind == shape.Record || t.Kind == shape.List || t.Kind == shape.Map):
@@ -107,17 +116,15 @@ func (b *binder) resolve(c *column, t *shape.Type) (*shape.Type, []*shape.Type) 
 }
 
 // takes reports whether a column can hold the values of a type, if it is not a list or a map.
-func (c *column) takes(t *shape.Type) bool {
+func (c *Column) takes(t *shape.Type) bool {
 	isPair := func(a, b shape.Kind) bool { return (c.Kind == a && t.Kind == b) || (c.Kind == b && t.Kind == a) }
 	return (c.Kind == t.Kind && c.Scale == t.Scale) ||
-		isPair(
-			shape.Integer,
-			shape.Double,
-		) || isPair(shape.Integer, shape.Unsigned) || isPair(shape.String, shape.Bytes)
+		isPair(shape.Integer, shape.Double) ||
+		isPair(shape.Integer, shape.Unsigned) || isPair(shape.String, shape.Bytes)
 }
 
 // bind returns nil if the column cannot hold the type. A column without a kind is new.
-func (b *binder) bind(c *column, declared *shape.Type) *binding {
+func (b *binder) bind(c *Column, declared *shape.Type) *binding {
 	if b.bindings++; b.bindings > maxBindings {
 		return nil
 	}
@@ -128,6 +135,9 @@ func (b *binder) bind(c *column, declared *shape.Type) *binding {
 	case c.Kind == "":
 		c.Kind, c.Scale, b.free = t.Kind, t.Scale, b.free-1
 	case c.Kind == shape.Integer && t.Kind == shape.Double:
+		if b.format == Iceberg { // it cannot widen a long to a double
+			return nil
+		}
 		c.Kind, b.changed = shape.Double, true
 	}
 	outer := b.path
@@ -137,7 +147,7 @@ func (b *binder) bind(c *column, declared *shape.Type) *binding {
 	switch t.Kind {
 	case shape.List, shape.Map:
 		if c.Items == nil {
-			c.Items = new(column)
+			c.Items = new(Column)
 		}
 		if out.items = b.bind(c.Items, t.Items); out.items == nil {
 			return nil
@@ -167,7 +177,7 @@ func (b *binder) bindFields(record *binding, fields []shape.Field) {
 }
 
 // bindField uses the first column of the field that can hold its type, or else adds one.
-func (b *binder) bindField(record *column, f shape.Field) (bound *binding) {
+func (b *binder) bindField(record *Column, f shape.Field) (bound *binding) {
 	for i, c := range record.Fields {
 		if c.Field != f.Name {
 			continue
@@ -177,25 +187,29 @@ func (b *binder) bindField(record *column, f shape.Field) (bound *binding) {
 			return bound
 		}
 	}
-	c := &column{Field: f.Name}
+	c := &Column{Field: f.Name}
 	if len(f.Name) > maxNameBytes {
 		return nil
 	} else if bound = b.bind(c, f.Type); bound != nil {
-		c.Name, bound.index = chooseName(record, f.Name, b.depth == 1), len(record.Fields)
+		c.Name, bound.index = b.chooseName(record, f.Name), len(record.Fields)
 		record.Fields, b.changed = append(record.Fields, c), true
 	}
 	return bound
 }
 
 // chooseName returns a name that is free even for engines that ignore case. At the top, the columns
-// of the record itself and the directories' date are taken.
-func chooseName(record *column, field string, isTop bool) string {
+// of the record itself and the format's own names are taken.
+func (b *binder) chooseName(record *Column, field string) string {
 	taken := record.Fields
-	if isTop {
-		taken = slices.Concat(taken, listRecordColumns(), []*column{{Name: "date"}})
+	if b.depth == 1 {
+		taken = slices.Concat(taken, b.format.ListRecordColumns())
+		for _, name := range b.format.listReservedNames() {
+			taken = append(taken, &Column{Name: name})
+		}
 	}
+	field = b.format.adaptName(field)
 	name := field
-	hasName := func(c *column) bool { return strings.EqualFold(c.Name, name) }
+	hasName := func(c *Column) bool { return strings.EqualFold(c.Name, name) }
 	for n := 2; name == "" || slices.ContainsFunc(taken, hasName); n++ {
 		name = fmt.Sprint(field, "_", n)
 	}
