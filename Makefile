@@ -38,6 +38,16 @@ build: ## build bin/malachi
 	@mkdir -p bin
 	go build -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o bin/malachi ./cmd/malachi
 
+ICEBERG := cmd/malachi/iceberg
+.PHONY: iceberg
+iceberg: ## build bin/malachi-iceberg, which keeps topics as Iceberg tables
+	@mkdir -p bin
+	go build -C $(ICEBERG) -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o ../../../bin/malachi-iceberg .
+
+.PHONY: iceberg-test
+iceberg-test: .tools/gotestsum $(if $(ALL),.tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog) ## test malachi-iceberg; ALL=1 adds MinIO, DuckDB, PyIceberg, Spark and a catalog (python3, Java 17, Maven)
+	export $(WITH_TOOLS) $(GC_ENV) && cd $(ICEBERG) && $(GO_TEST) $(if $(ALL),,-short) ./...
+
 .PHONY: run
 run: build ## run a broker on this machine: data in ./malachi-data, API and console on 127.0.0.1:4040
 	./bin/malachi dev --data malachi-data
@@ -175,6 +185,7 @@ fmt: .tools/golangci-lint ## format the code, and wrap it at 120 columns
 lint: .tools/golangci-lint ## check format, vet and lint rules
 	.tools/golangci-lint run ./...
 	cd e2e/bench && ../../.tools/golangci-lint run ./...
+	cd $(ICEBERG) && ../../../.tools/golangci-lint run ./...
 	.tools/golangci-lint fmt --diff deploy tools/release
 
 .PHONY: shellcheck
@@ -224,6 +235,7 @@ DUCKDB_VERSION := 2.0.0
 .PHONY: other-systems
 other-systems: .tools/sdk-python ## type-check everything for macOS, and the provider and the SDKs for Windows
 	GOOS=darwin GOARCH=arm64 go vet ./...
+	GOOS=darwin GOARCH=arm64 go vet -C $(ICEBERG) ./...
 	GOOS=windows GOARCH=amd64 go build ./client ./client/tracing ./terraform/provider/...
 	for system in darwin win32; do \
 	  $(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy-$$system --platform $$system sdk/python/src || exit; done

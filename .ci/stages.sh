@@ -68,6 +68,8 @@ stage_e2e() {
   make e2e
 }
 
+stage_tables() { make iceberg-test; }
+
 stage_lint() { in_background make lint; }
 
 stage_lint_sdks() { in_background make sdk-lint console-lint; }
@@ -173,6 +175,12 @@ deployment_programs() {
   need "the local stack" make .tools/minio
 }
 
+iceberg_programs() {
+  need "the Iceberg tests" package javac default-jdk-headless
+  need "the Iceberg tests" package mvn maven
+  need "the Iceberg tests" make .tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog
+}
+
 laptop_programs() {
   package zsh zsh && package curl curl && package prometheus prometheus && command -v terraform && make .tools/tofu
 }
@@ -193,6 +201,7 @@ container_programs() {
 stage_programs() {
   test_programs .
   deployment_programs
+  iceberg_programs
   need "the documentation site" make .tools/mdbook
   need "the container tests" container_programs
   need "the README's test" laptop_programs
@@ -207,6 +216,11 @@ stage_deployments() {
   deployment_programs
   make modules demo demo-tier
   if [ -x .tools/minio ]; then make stack-test; fi
+}
+
+stage_iceberg() {
+  iceberg_programs
+  if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then make iceberg-test; else make iceberg-test ALL=1; fi
 }
 
 stage_containers() {

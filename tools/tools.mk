@@ -100,7 +100,10 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 .tools/kafka-flink: e2e/kafka/testdata/flink.xml
 .tools/avro-java: e2e/schemas/testdata/avro.xml
 .tools/apicurio-java: e2e/schemas/testdata/apicurio.xml
-.tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java .tools/apicurio-java:
+.tools/iceberg-spark: cmd/malachi/iceberg/testdata/spark.xml
+.tools/iceberg-catalog: cmd/malachi/iceberg/testdata/catalog.xml
+.tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java .tools/apicurio-java \
+  .tools/iceberg-spark .tools/iceberg-catalog:
 	rm -rf $@
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
 	  -DoutputDirectory="$$REPO_ROOT"/$@ || { rm -rf $@; exit 1; }
@@ -150,3 +153,12 @@ KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VE
 KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs kaskade sarama terraform-provider-kafka
 .PHONY: kafka-programs
 kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS)) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)
+
+# Two readers of Iceberg tables. DuckDB's extensions exist only for some of its versions. Needs python3.
+ICEBERG_DUCKDB_VERSION := 1.5.5
+PYICEBERG_VERSION := 0.12.0
+.tools/iceberg-readers: .tools/versions/iceberg-readers/$(ICEBERG_DUCKDB_VERSION)-$(PYICEBERG_VERSION)
+	python3 -m venv $@ && $@/bin/pip install -q 'pyiceberg[pyarrow]==$(PYICEBERG_VERSION)' \
+	  $(addsuffix ==$(ICEBERG_DUCKDB_VERSION),duckdb duckdb-extensions $(addprefix duckdb-extension-,iceberg avro httpfs)) \
+	  || { rm -rf $@; exit 1; }
+	@touch $@

@@ -28,6 +28,7 @@ jobs:
           - e2e
           - sdks
           - console
+          - tables
           - chaos
           - lint
           - lint-scripts
@@ -51,6 +52,7 @@ jobs:
           - long
           - sim
           - deployments
+          - iceberg
           - laptop
           - quickstarts
           - site

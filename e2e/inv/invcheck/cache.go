@@ -16,10 +16,10 @@ const cacheDir = ".cache/mutations"
 
 // hashBuilds compiles packages and their tests without linking them. It returns a hash of all the
 // code of each program by its directory. That of a test binary has the suffix ".test".
-func (r *runner) hashBuilds(args ...string) (map[string]string, error) {
+func (r *runner) hashBuilds(module string, args ...string) (map[string]string, error) {
 	const format = "{{.ImportPath}}\t{{.BuildID}}{{if eq .Name `main`}}{{range .Deps}}\t{{.}}{{end}}{{end}}"
 	list := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", format}, args...)...)
-	list.Env, list.Stderr = append(os.Environ(), r.flags), os.Stderr
+	list.Dir, list.Env, list.Stderr = module, append(os.Environ(), r.flags), os.Stderr
 	out, err := list.Output()
 	if err != nil {
 		return nil, fmt.Errorf("compile with the switches: %w", err)

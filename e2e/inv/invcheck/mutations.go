@@ -121,24 +121,42 @@ type runner struct {
 
 // compile fills r.builds.
 func (r *runner) compile(all []mutation) (err error) {
-	args := []string{"-test"}
+	byModule := map[string][]string{}
 	for _, m := range all {
-		args = append(args, m.pkg)
+		module := findModule(m.pkg)
+		byModule[module] = append(byModule[module], modulePrefix+strings.TrimPrefix(m.pkg, "./"))
 	}
-	if r.builds, err = r.hashBuilds(args...); err != nil {
-		return err
+	r.builds = map[string]string{}
+	for module, packages := range byModule {
+		builds, err := r.hashBuilds(module, append([]string{"-test"}, packages...)...)
+		if err != nil {
+			return err
+		}
+		maps.DeleteFunc(builds, func(pkg, _ string) bool { return !strings.HasSuffix(pkg, ".test") })
+		maps.Copy(r.builds, builds)
 	}
 	for _, m := range all {
 		if r.builds[m.pkg+".test"] == "" {
 			return fmt.Errorf("%s: %s is not the directory of a package with tests", m.name, m.pkg)
 		}
 	}
-	programs, err := r.hashBuilds(checkerPackage, brokerPackage)
+	programs, err := r.hashBuilds(".", checkerPackage, brokerPackage)
 	if err != nil {
 		return err
 	}
 	maps.Copy(r.builds, programs)
 	return os.Setenv(testhost.BuildVariable, r.builds[brokerPackage])
+}
+
+// findModule returns the directory of a package's module.
+func findModule(pkg string) string {
+	dir := filepath.Clean(pkg)
+	for ; dir != "."; dir = filepath.Dir(dir) {
+		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
+			break
+		}
+	}
+	return dir
 }
 
 // runOnce calls do once for each key, and returns its result to all callers.
@@ -155,8 +173,8 @@ const maxAttempts = 3
 func (r *runner) checkMutation(m mutation) (why string, err error) {
 	bin, err := runOnce(r, m.pkg, func() (string, error) {
 		bin := filepath.Join(r.dir, strings.ReplaceAll(strings.Trim(m.pkg, "./"), "/", "_")+".test")
-		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", bin, m.pkg)
-		build.Env = append(os.Environ(), r.flags)
+		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-o", bin)
+		build.Dir, build.Env = m.pkg, append(os.Environ(), r.flags)
 		if out, err := build.CombinedOutput(); err != nil {
 			return "", fmt.Errorf("build tests of %s: %w\n%s", m.pkg, err, out)
 		}

@@ -1,0 +1,248 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/apache/iceberg-go/catalog/rest"
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/doctor"
+	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+)
+
+// These variables hold the secrets of a catalog.
+const (
+	credentialVariable = "MALACHI_CATALOG_CREDENTIAL"
+	tokenVariable      = "MALACHI_CATALOG_TOKEN"
+)
+
+// destination has the flags that say where the tables are.
+type destination struct {
+	to, catalog, warehouse, namespace string
+	oauthURL, oauthScope, sigV4       string
+	// mustExist keeps a mistyped directory from being created.
+	mustExist bool
+
+	mu      sync.Mutex
+	buckets map[string]*bucketurl.Bucket // by URL
+}
+
+func (d *destination) addFlags(cmd *cobra.Command) {
+	fl := cmd.Flags()
+	fl.Var(flags.Path(&d.to, ""), "to", "`DESTINATION` of the tables: a directory, or a bucket URL such as "+
+		"s3://bucket/prefix; with --catalog, the default is the catalog's choice")
+	fl.StringVar(&d.catalog, "catalog", "", "`URL` of an Iceberg REST catalog; $"+credentialVariable+
+		" has its OAuth2 CLIENT_ID:SECRET, or $"+tokenVariable+" a token")
+	fl.StringVar(&d.warehouse, "warehouse", "", "`NAME` of the catalog's warehouse")
+	fl.StringVar(&d.namespace, "namespace", "malachi", "`NAME` of the tables' namespace in the catalog")
+	fl.StringVar(&d.oauthURL, "oauth-url", "", "`URL` of the token endpoint (default: the catalog's own)")
+	fl.StringVar(&d.oauthScope, "oauth-scope", "catalog", "`SCOPE` of the catalog's tokens")
+	fl.StringVar(&d.sigV4, "sigv4", "", "sign the catalog's requests for this AWS `SERVICE`, such as glue or s3tables")
+}
+
+func (d *destination) validate(cmd *cobra.Command) error {
+	if d.catalog == "" {
+		for _, name := range []string{"warehouse", "namespace", "oauth-url", "oauth-scope", "sigv4"} {
+			if cmd.Flags().Changed(name) {
+				return exit.Usage("--%s needs --catalog", name)
+			}
+		}
+		if d.to == "" {
+			return exit.Usage("%s: pass a directory or a bucket URL in --to, or a --catalog", cmd.CommandPath())
+		}
+		return nil
+	}
+	if slices.Contains(strings.Split(d.namespace, "."), "") {
+		return exit.Usage("--namespace: want a name, or several with dots between them")
+	}
+	allowed, _ := session.FlagOrEnv(cmd, "allow-plaintext", "MALACHI_ALLOW_PLAINTEXT")
+	needsTLS := os.Getenv(credentialVariable)+os.Getenv(tokenVariable) != "" && allowed != "true" && allowed != "1"
+	return cmp.Or(checkURL("--catalog", d.catalog, needsTLS),
+		checkURL("--oauth-url", cmp.Or(d.oauthURL, d.catalog), needsTLS))
+}
+
+// checkURL does not quote the URL, which can hold a secret.
+func checkURL(flag, raw string, needsTLS bool) error {
+	u, err := url.Parse(raw)
+	if err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
+		return exit.Usage("%s: want a URL such as https://catalog.example.com", flag)
+	}
+	if u.User != nil {
+		return exit.Usage("%s: the URL has credentials, and would be logged: set %s instead", flag, credentialVariable)
+	}
+	ip, _ := netip.ParseAddr(u.Hostname()) // a name gives an address that is not loopback
+	if needsTLS && u.Scheme == "http" && !ip.IsLoopback() && u.Hostname() != "localhost" {
+		return exit.Usage(
+			"%s: the catalog's secret would be sent without TLS: use https://, or --allow-plaintext",
+			flag,
+		)
+	}
+	return nil
+}
+
+// open does not wait for the bucket or the catalog. The caller must call close.
+func (d *destination) open(ctx context.Context) (_ lake.Catalog, err error) {
+	var root lake.Place
+	if d.to != "" {
+		if root, err = d.openPlace(ctx, bucketurl.OrDirectory(d.to)); err != nil {
+			return nil, explain("", err)
+		}
+	}
+	if d.catalog == "" {
+		return lake.NewBucketCatalog(root), nil
+	}
+	options := []rest.Option{
+		rest.WithWarehouseLocation(d.warehouse), rest.WithScope(d.oauthScope),
+		rest.WithCredential(strings.TrimSpace(os.Getenv(credentialVariable))),
+		rest.WithOAuthToken(strings.TrimSpace(os.Getenv(tokenVariable))),
+	}
+	if u, err := url.Parse(d.oauthURL); err == nil && d.oauthURL != "" {
+		options = append(options, rest.WithAuthURI(u))
+	}
+	if d.sigV4 != "" {
+		options = append(options, rest.WithSigV4RegionSvc(findRegion(d.catalog), d.sigV4))
+	}
+	return lake.NewRESTCatalog(lake.RESTConfig{
+		URL: d.catalog, Namespace: d.namespace, Options: options, Transport: http.DefaultTransport, Root: root,
+		OpenPlace: d.openLocation,
+	}), nil
+}
+
+// findRegion returns the region in the URL of an AWS service, or "" for the one that is configured.
+func findRegion(raw string) string {
+	if u, err := url.Parse(raw); err == nil {
+		if labels := strings.Split(u.Hostname(), "."); len(labels) >= 4 && labels[2] == "amazonaws" {
+			return labels[1]
+		}
+	}
+	return ""
+}
+
+// openLocation opens a place that a catalog has chosen, with the default options of its store. The
+// tables of a bucket share its connections.
+func (d *destination) openLocation(ctx context.Context, location string) (lake.Place, error) {
+	scheme, rest, _ := strings.Cut(location, "://")
+	if scheme != "s3" && scheme != "gs" {
+		return lake.Place{}, fmt.Errorf(
+			"the catalog has put the table at %s: pass that bucket or directory in --to: %w",
+			location,
+			ledger.ErrUnfit,
+		)
+	}
+	bucket, prefix, _ := strings.Cut(rest, "/")
+	p, err := d.openPlace(ctx, scheme+"://"+bucket)
+	if err == nil && prefix != "" {
+		p.Bucket, err = objectstore.WithPrefix(p.Bucket, prefix)
+	}
+	p.Location = location
+	return p, err
+}
+
+func (d *destination) openPlace(ctx context.Context, raw string) (p lake.Place, _ error) {
+	target, err := bucketurl.Parse(raw)
+	if err == nil {
+		p.Location, err = nameLocation(target)
+	}
+	if err != nil {
+		return p, err
+	}
+	d.mu.Lock()
+	bucket := d.buckets[raw]
+	d.mu.Unlock()
+	if bucket == nil {
+		open := bucketurl.Open
+		if d.mustExist {
+			open = bucketurl.OpenExisting
+		}
+		if bucket, err = open(context.WithoutCancel(ctx), raw); err != nil {
+			return p, err
+		}
+		bucket = d.keep(raw, bucket)
+	}
+	p.Bucket = bucket
+	return p, nil
+}
+
+// keep returns the bucket that was opened first for a URL.
+func (d *destination) keep(raw string, opened *bucketurl.Bucket) *bucketurl.Bucket {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if first := d.buckets[raw]; first != nil {
+		_ = opened.Close() // it was never used
+		return first
+	}
+	if d.buckets == nil {
+		d.buckets = map[string]*bucketurl.Bucket{}
+	}
+	d.buckets[raw] = opened
+	return opened
+}
+
+func (d *destination) close() {
+	for _, b := range d.buckets {
+		_ = b.Close() // every put is already durable
+	}
+}
+
+// nameLocation returns a bucket's name as query engines spell it.
+func nameLocation(t bucketurl.Target) (string, error) {
+	var location string
+	switch {
+	case t.Dir != nil:
+		return filepath.Abs(t.Dir.Path)
+	case t.S3 != nil:
+		location = "s3://" + t.S3.Bucket
+	case t.Minio != nil:
+		location = "s3://" + t.Minio.Bucket
+	case t.GCS != nil:
+		location = "gs://" + t.GCS.Bucket
+	default:
+		location = "abfss://" + t.Azure.Container + "@" + t.Azure.Account + ".dfs.core.windows.net"
+	}
+	return strings.TrimSuffix(location+"/"+t.Prefix, "/"), nil
+}
+
+// explain adds advice and an exit code to an error. It returns nil for nil.
+func explain(server string, err error) error {
+	_, isOfBucket := errors.AsType[*objectstore.Error](err)
+	call, _ := errors.AsType[*client.Error](err)
+	switch {
+	case errors.Is(err, lake.ErrNoTable):
+		return fmt.Errorf("%w: check the topic's name and the destination", err)
+	case errors.Is(err, lake.ErrCatalogDenied):
+		return fmt.Errorf("%w: check %s, %s or the AWS credentials, and their permissions in the catalog: %w",
+			err, credentialVariable, tokenVariable, exit.ErrDenied)
+	case errors.Is(err, ledger.ErrUnfit):
+		return err
+	case errors.Is(err, objectstore.ErrDenied):
+		return fmt.Errorf("the bucket: %s: the tables need permissions to get, put, list and delete: %w",
+			doctor.Explain(err), exit.ErrDenied)
+	case errors.Is(err, objectstore.ErrNoBucket):
+		return fmt.Errorf("the bucket: %s: %w", doctor.Explain(err), exit.ErrNothingHere)
+	case isOfBucket && lake.IsOutage(err):
+		return errors.New("the bucket: " + doctor.Explain(err))
+	case call != nil && (call.Reason == v1.Reason_INVALID_CURSOR || call.Reason == v1.Reason_BEYOND_END):
+		return fmt.Errorf("the table has the records of another cluster, or of an earlier topic with this name (%s): "+
+			"check --server, or drop the table to rebuild it: %w", call.Reason, ledger.ErrUnfit)
+	}
+	return exit.Explain(server, err)
+}

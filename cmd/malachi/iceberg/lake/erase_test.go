@@ -1,0 +1,211 @@
+package lake_test
+
+import (
+	"encoding/base64"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/apache/iceberg-go"
+	"github.com/apache/iceberg-go/table"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/writer"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+func (w *world) eraseByHand(req writer.Request) error {
+	return writer.EraseByHand(w.t.Context(), lake.NewTable(w.catalog(), topicName), req, w.deps(nil))
+}
+
+func (w *world) wantGone(texts ...string) {
+	w.t.Helper()
+	for _, text := range texts {
+		if keys := w.findText(text); len(keys) > 0 {
+			w.t.Errorf("%s is still in %v", text, keys)
+		}
+	}
+}
+
+func (w *world) wantObstacle(text string) {
+	w.t.Helper()
+	err := w.sync()
+	if !errors.Is(err, exit.ErrPartly) || !strings.Contains(err.Error(), text) || w.load().State.Erasures.Count == 0 {
+		w.t.Fatalf("got %v, want an incomplete erasure that names %s", err, text)
+	}
+}
+
+func TestErasureRemovesOnlyEarlierRowsOfItsKey(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob", "")
+		w.add(client.Record{Key: []byte("bob"), Tombstone: true})
+		w.add(client.Record{})
+		check(t, w.sync())
+		w.write("anna", "carl")
+		w.erase("anna")
+		w.erase("carl")
+		w.erase("")
+		w.write("anna")
+		check(t, w.sync())
+		w.wantRows("bob <value 1>; bob (null); (null) <value 4>; anna <value 10>", "_key", "_value")
+		w.wantGone(tagValue(0), tagValue(2), tagValue(5), "carl",
+			base64.StdEncoding.EncodeToString(ledger.DigestOf([]byte("carl"))))
+	})
+}
+
+func TestFollowerGathersMarkersAndReportsTheirCompletion(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob", "carl")
+		w.erase("anna")
+		follower, stop := w.follow()
+		defer stop()
+		w.erase("bob")
+		time.Sleep(ledger.GatherTime - time.Minute)
+		if sum := follower.Sum(); sum.ErasedKeys != 0 || sum.ErasureAge == 0 || w.group != len(w.records) {
+			t.Errorf("while the markers wait: %+v, with the group at %d", sum, w.group)
+		}
+		time.Sleep(time.Minute)
+		w.wantRows("carl", "_key")
+		if sum := follower.Sum(); sum.ErasedKeys != 2 || sum.ErasureAge != 0 {
+			t.Errorf("afterwards: %+v", sum)
+		}
+	})
+}
+
+func TestErasureTellsKeysWithASchemaFromTheirText(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		keys := w.encode(t, schema.Avro, `"string"`, `"anna"`, `"bob"`)
+		w.write(string(keys[0]), "anna", string(keys[1]), "bob")
+		w.erase(string(keys[0]))
+		check(t, w.sync())
+		w.wantRows("anna 1; bob 2; bob 3", "_key", "_id")
+		check(t, w.eraseByHand(writer.Request{Keys: [][]byte{[]byte("bob")}, IsText: true}))
+		w.wantRows("anna 1", "_key", "_id")
+	})
+}
+
+func TestErasureKeepsNestedValuesOfOtherRows(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(
+			schema.Avro,
+			avroRecord(`{"name":"m","type":{"type":"map","values":{"type":"array","items":"int"}}}`),
+			`{"m":{"a":[0]}}`,
+			`{"m":{"b":[1,1]}}`,
+			`{"m":{}}`,
+			`{"m":{"d":[3],"e":[]}}`,
+		)
+		w.erase("1")
+		check(t, w.sync())
+		w.wantRows(`[{"key":"a","value":[0]}]; []; [{"key":"d","value":[3]},{"key":"e","value":[]}]`, "m")
+	})
+}
+
+func TestTagThatKeepsErasedRowsIsNamed(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		tag := func(name string) {
+			check(t, w.sync())
+			w.update(
+				table.NewSetSnapshotRefUpdate(name, w.engine().CurrentSnapshot().SnapshotID, table.TagRef, 0, 0, 0),
+			)
+		}
+		w.write("bob")
+		tag("before")
+		w.write("anna")
+		tag("audit")
+		w.erase("anna")
+		w.wantObstacle(`by the tag "audit":`)
+		w.wantRows("bob", "_key")
+		w.update(table.NewRemoveSnapshotRefUpdate("audit"))
+		check(t, w.sync())
+		w.wantGone("anna")
+		if w.engine().SnapshotByName("before") == nil {
+			t.Error("the tag without the key is gone")
+		}
+	})
+}
+
+func TestErasureReachesTheFilesOfAnotherEngine(t *testing.T) {
+	inv.Covers(t, "INV-I2", "INV-I3")
+	simulate(t, func(t *testing.T, w *world) {
+		for _, key := range []string{"anna", "bob", "carl"} {
+			w.write(key)
+			check(t, w.sync())
+		}
+		w.compact()
+		w.change(func(tx *table.Transaction) error {
+			return tx.SetProperties(iceberg.Properties{table.WriteDeleteModeKey: table.WriteModeMergeOnRead})
+		})
+		for _, hidden := range []string{"anna", "bob"} { // their rows stay in the data file
+			w.change(func(tx *table.Transaction) error {
+				return tx.Delete(t.Context(), iceberg.EqualTo(iceberg.Reference("_key"), hidden), nil)
+			})
+		}
+		w.writeObject("orders/data/failed-job.parquet", "anything")
+		w.erase("anna")
+		// The first sweep fails, so only a list remembers the other engine's files.
+		w.store.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Delete, Times: 1})
+		w.wantObstacle("failed-job.parquet")
+		check(t, w.store.Delete(t.Context(), []string{"orders/data/failed-job.parquet"})[0])
+		check(t, w.sync())
+		w.wantRows("carl", "_key")
+		w.wantGone("anna", tagValue(0))
+	})
+}
+
+func TestErasureDeletesTheFilesOfAFailedCommit(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		check(t, w.sync())
+		w.write("anna", "bob")
+		w.store.Inject(
+			memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: "orders/metadata/v", Times: 1},
+		)
+		if err := w.sync(); err == nil || len(w.findText("anna")) == 0 {
+			t.Fatalf("got %v, want a failed commit that leaves a file", err)
+		}
+		w.erase("anna")
+		check(t, w.sync())
+		w.wantGone("anna")
+	})
+}
+
+func TestErasureWaitsUntilTheStoreHasDeletedItsFiles(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		w.erase("anna")
+		w.store.Inject(memstore.Fault{Kind: memstore.DeleteNothing, Op: memstore.Delete})
+		follower, stop := w.follow()
+		defer stop()
+		time.Sleep(10 * time.Minute)
+		if follower.Sum().ErasedKeys != 0 {
+			t.Error("the erasure is complete, although nothing was deleted")
+		}
+		w.store.Heal()
+		time.Sleep(time.Minute)
+		w.wantGone("anna")
+	})
+}
+
+func TestTableThatSharesItsFilesLosesNone(t *testing.T) {
+	inv.Covers(t, "INV-I3")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		check(t, w.sync())
+		w.update(table.NewSetPropertiesUpdate(iceberg.Properties{table.GCEnabledKey: "false"}))
+		w.erase("anna")
+		w.wantObstacle("gc.enabled")
+		if n := w.store.Calls(memstore.Delete); n > 0 {
+			t.Errorf("%d deletions", n)
+		}
+	})
+}

@@ -1,0 +1,142 @@
+package lake_test
+
+import (
+	"flag"
+	"fmt"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/apache/iceberg-go"
+	"github.com/apache/iceberg-go/table"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+func (w *world) writeEachMinute(minutes int) {
+	for range minutes {
+		w.write("key")
+		time.Sleep(time.Minute)
+	}
+}
+
+func (w *world) measureMetadata() int {
+	return len(w.readObject("orders/metadata/v" + string(w.readObject("orders/metadata/version-hint.text")) +
+		".metadata.json"))
+}
+
+func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		time.Sleep(22 * time.Hour)
+		_, stop := w.follow()
+		defer stop()
+		w.writeEachMinute(200)
+		size, objects := w.measureMetadata(), len(w.listObjects())
+		w.writeEachMinute(124) // four times the cycle of maintenance
+		if w.measureMetadata() > size*5/4 || len(w.listObjects()) > objects*5/4 {
+			t.Errorf("the metadata has grown from %d to %d bytes, and the objects from %d to %d",
+				size, w.measureMetadata(), objects, len(w.listObjects()))
+		}
+		w.update(table.NewSetPropertiesUpdate(iceberg.Properties{table.MaxSnapshotAgeMsKey: "10800000"}))
+		time.Sleep(9 * time.Hour)
+		if n := len(w.engine().Metadata().Snapshots()); n > 2 {
+			t.Errorf("%d snapshots, want the last 2", n)
+		}
+		files, err := w.load().ListCurrentFiles(t.Context())
+		if err != nil || len(files) > 10 {
+			t.Errorf("%d data files (%v), want at most 10", len(files), err)
+		}
+		if ids, err := w.readRows("_id"); err != nil || len(ids) != len(w.records) {
+			t.Errorf("%d rows (%v), want %d", len(ids), err, len(w.records))
+		}
+		puts := w.store.Calls(memstore.Put)
+		time.Sleep(12 * time.Hour)
+		if n := w.store.Calls(memstore.Put) - puts; n > 0 {
+			t.Errorf("an idle topic has caused %d writes", n)
+		}
+	})
+}
+
+func TestAnotherEngineCanMaintainTheTable(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		_, stop := w.follow()
+		defer stop()
+		var want []string
+		for round := range 3 {
+			w.writeEachMinute(3)
+			w.compact()
+			time.Sleep(time.Second)
+			w.change(func(tx *table.Transaction) error {
+				return tx.ExpireSnapshots(table.WithRetainLast(1), table.WithOlderThan(time.Millisecond))
+			})
+			want = append(want, strconv.Itoa(3*round), strconv.Itoa(3*round+1), strconv.Itoa(3*round+2))
+		}
+		w.wantRows(strings.Join(want, "; "), "_id")
+	})
+}
+
+func TestSweepSparesTheFilesOfAnAttemptThatCanStillCommit(t *testing.T) {
+	inv.Covers(t, "INV-I3")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("a")
+		check(t, w.sync())
+		loaded := w.load()
+		key := fmt.Sprintf("orders/data/malachi-%s/%09d-x/file.parquet", loaded.ID(), loaded.State.Commit+1)
+		w.writeObject(key, "being committed")
+		w.writeObject("orders/data/malachi-01234567/000000001-x/file.parquet", "of a renamed table")
+		time.Sleep(time.Hour)
+		check(t, w.sync())
+		if w.readObject(key) == nil {
+			t.Error("the file was deleted while its attempt could commit")
+		}
+		w.write("b")
+		check(t, w.sync())
+		if w.readObject(key) != nil || len(w.findText("of a renamed table")) != 1 {
+			t.Errorf("after the next commit, the bucket has %v", w.listObjects())
+		}
+	})
+}
+
+func measureCPU(t *testing.T) time.Duration {
+	var usage syscall.Rusage
+	check(t, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+}
+
+var measure = flag.Bool("measure", false, "run TestCostOfCommit5000")
+
+// The test prints the figures of docs/reference/measurements.md.
+func TestCostOfCommit5000(t *testing.T) {
+	if !*measure {
+		t.Skip("needs -measure")
+	}
+	simulate(t, func(t *testing.T, w *world) {
+		_, stop := w.follow()
+		defer stop()
+		const window = 120 // includes the maintenance
+		for _, commit := range []int{500, 5000} {
+			w.writeEachMinute(commit - window - len(w.records))
+			began, size := measureCPU(t), 0
+			for range window {
+				w.writeEachMinute(1)
+				size += w.measureMetadata()
+			}
+			t.Logf(
+				"commit %d: %v of CPU time, and %d bytes of metadata",
+				commit,
+				(measureCPU(t)-began)/window,
+				size/window,
+			)
+		}
+		files, err := w.load().ListCurrentFiles(t.Context())
+		check(t, err)
+		byDay := map[string]int{}
+		for _, f := range files {
+			byDay[fmt.Sprint(f.Partition())]++
+		}
+		t.Logf("data files by day: %v", byDay)
+	})
+}

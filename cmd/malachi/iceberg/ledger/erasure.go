@@ -1,0 +1,122 @@
+package ledger
+
+import (
+	"crypto/sha256"
+	"time"
+)
+
+// GatherTime is how long erase markers wait for others, because a pass reads all keys of the table.
+const GatherTime = 5 * time.Minute
+
+// Erasure asks to remove the earlier rows of a key. It holds only the key's digest.
+type Erasure struct {
+	Digest []byte `json:"sha256"`
+	// MatchesText extends it to the rows whose key was decoded to this text.
+	MatchesText bool `json:"matches_text,omitempty"`
+	// Before is the `_sequence` of the first row that followed the request.
+	Before int64 `json:"before"`
+	// Partition and AppendTime are those of the marker, if it is in a Kafka partition.
+	Partition  *int64    `json:"partition,omitempty"`
+	AppendTime time.Time `json:"append_time,omitzero"`
+	// Requested is when the table has learned of the erasure.
+	Requested time.Time `json:"requested"`
+}
+
+// DigestOf returns the value of Erasure.Digest for a key.
+func DigestOf(key []byte) []byte {
+	sum := sha256.Sum256(key)
+	return sum[:]
+}
+
+// Pending describes the erasures that are not complete. They are in a file of their own, because
+// old metadata would keep their digests.
+type Pending struct {
+	// Done counts the complete erasures. They complete in the order of their requests.
+	Done  int64 `json:"done"`
+	Count int64 `json:"count"`
+	// File is relative to the table's location.
+	File  string    `json:"file,omitempty"`
+	Since time.Time `json:"since,omitzero"`
+	// IsUrgent means that a person waits for one of them.
+	IsUrgent bool `json:"urgent,omitempty"`
+}
+
+// With returns p for the erasures that a file lists, after some more are complete.
+func (p Pending) With(file string, listed []Erasure, completed int64) Pending {
+	next := Pending{Done: p.Done + completed, Count: int64(len(listed))}
+	if len(listed) > 0 {
+		next.File, next.Since, next.IsUrgent = file, listed[0].Requested, p.IsUrgent
+	}
+	return next
+}
+
+// IsDue reports whether a pass should start.
+func (p Pending) IsDue(now time.Time) bool {
+	return p.Count > 0 && (p.IsUrgent || now.Sub(p.Since).Abs() >= GatherTime)
+}
+
+// Row has the columns that decide whether a row is erased.
+type Row struct {
+	// Text and Bytes are nil if their column is null. A key with a schema has both.
+	Text, Bytes []byte
+	Sequence    int64
+	Partition   int64 // -1 if the record was in no Kafka partition
+	AppendTime  time.Time
+}
+
+// ErasureSet finds the rows that some erasures remove.
+type ErasureSet struct {
+	byDigest map[[sha256.Size]byte][]Erasure
+	hasTexts bool
+	matched  map[[sha256.Size]byte]bool
+}
+
+// NewErasureSet returns false if an erasure is malformed.
+func NewErasureSet(erasures []Erasure) (_ *ErasureSet, ok bool) {
+	s := &ErasureSet{byDigest: map[[sha256.Size]byte][]Erasure{}, matched: map[[sha256.Size]byte]bool{}}
+	for _, e := range erasures {
+		if len(e.Digest) != sha256.Size {
+			return nil, false
+		}
+		digest := [sha256.Size]byte(e.Digest)
+		s.byDigest[digest], s.hasTexts = append(s.byDigest[digest], e), s.hasTexts || e.MatchesText
+	}
+	return s, true
+}
+
+// Removes reports whether a row is erased (INV-I2).
+func (s *ErasureSet) Removes(r *Row) bool {
+	if r.Bytes == nil {
+		return s.matches(r.Text, r, false)
+	}
+	// A marker names stored bytes. Another key can decode to the same text.
+	return s.matches(r.Bytes, r, false) || (s.hasTexts && s.matches(r.Text, r, true))
+}
+
+func (s *ErasureSet) matches(key []byte, r *Row, isDecoded bool) bool {
+	if key == nil {
+		return false
+	}
+	digest := sha256.Sum256(key)
+	for _, e := range s.byDigest[digest] {
+		if (e.MatchesText || !isDecoded) && e.follows(r) {
+			s.matched[digest] = true
+			return true
+		}
+	}
+	return false
+}
+
+// IsUnmatched reports whether the set erases a key, and Removes has found no row of it.
+func (s *ErasureSet) IsUnmatched(key []byte) bool {
+	digest := sha256.Sum256(key)
+	return len(s.byDigest[digest]) > 0 && !s.matched[digest]
+}
+
+// follows reports whether the erasure came after a row. A key can be written again afterwards.
+func (e *Erasure) follows(r *Row) bool {
+	// Partitions have no mutual order, so a new record can be read before the marker of another
+	// partition. Only the time tells it from a record of the partition that once had the key.
+	isOrdered := e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition
+	return r.Sequence < e.Before && (isOrdered || !r.AppendTime.After(e.AppendTime))
+}

@@ -1,0 +1,183 @@
+package writer
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// pageBytes keeps the consumer from reading a backlog in the largest pages.
+	pageBytes = 4 << 20
+	// maxMarkersPerCommit bounds the memory of a commit.
+	maxMarkersPerCommit = 100_000
+	// stopTime is how long the last commit may take after an interrupt.
+	stopTime = 20 * time.Second
+)
+
+// errSliceEnded ends a read that has had its turn.
+var errSliceEnded = errors.New("the time for this commit is over")
+
+// reading is the part of a topic that goes into one commit.
+type reading struct {
+	writer    *Writer
+	state     *ledger.State
+	converter *rows.Converter
+	consumer  Consumer
+	erasures  []ledger.Erasure
+	// err ended the read. The cursor is still exact, unless isBeyond.
+	err error
+	// isBeyond means that the cursor has passed a record that the attempt lacks.
+	isBeyond bool
+}
+
+// append commits the records after the table's cursor, for as long as the table's turn lasts.
+func (w *Writer) append(ctx context.Context, e *entry) (hasMore bool, _ error) {
+	began, t := time.Now(), e.table
+	a := t.Begin()
+	r, err := w.startReading(ctx, e, &a.State, began.Add(min(w.cfg.Interval, maxSlice)))
+	if err != nil {
+		return false, err
+	}
+	// What was read before an interrupt is still committed.
+	writing, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(stopTime, cancel) })()
+	if err := a.Append(writing, func(yield func(lake.Row) bool) { r.read(ctx, yield) }); err != nil {
+		return false, err
+	}
+	if r.isBeyond {
+		return false, r.err
+	}
+	hasNews := a.State.Rows > t.State.Rows || a.State.GapCount > t.State.GapCount || len(r.erasures) > 0
+	hasPages := r.err == nil || errors.Is(r.err, errSliceEnded) // otherwise the cursor may be only a start
+	if cursor := r.consumer.Cursor(); hasNews || (hasPages && cursor != t.State.Cursor) {
+		a.State.Cursor, a.State.Run = cursor, w.run
+		if err := r.commit(writing, a); err != nil {
+			return false, err
+		}
+	}
+	e.isDeleted, e.isMissing = w.isTopicDeleted(e, r.err), errors.Is(r.err, storage.ErrTopicNotFound)
+	if r.err != nil && !e.isDeleted {
+		if errors.Is(r.err, errSliceEnded) {
+			return true, nil
+		}
+		return false, r.err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	e.status.caughtUp = began
+	return false, nil
+}
+
+func (w *Writer) startReading(ctx context.Context, e *entry, state *ledger.State, until time.Time) (*reading, error) {
+	var columns []*rows.Column
+	if len(state.Columns) > 0 && (json.Unmarshal(state.Columns, &columns) != nil || !rows.AreValid(columns)) {
+		return nil, fmt.Errorf("the columns in the table's property %s are damaged: set it to its last value: %w",
+			ledger.Property, ledger.ErrUnfit)
+	}
+	r := &reading{
+		writer: w, state: state, converter: rows.NewConverter(w.deps.Source.NewDecoder(ctx, e.undecoded), rows.Iceberg),
+	}
+	r.converter.Restore(columns)
+	cfg := client.ConsumeConfig{ExitAtEnd: true, IDs: true, MaxBytes: pageBytes, OnGap: r.addGap, OnPage: func() error {
+		if time.Now().After(until) || len(r.erasures) >= maxMarkersPerCommit {
+			return errSliceEnded
+		}
+		return nil
+	}}
+	if state.Cursor != "" {
+		cfg.From = client.Cursor(state.Cursor)
+	}
+	var err error
+	r.consumer, err = w.deps.Source.Consume(e.topic, cfg)
+	return r, err
+}
+
+// read yields a row for each record, except for erase markers.
+func (r *reading) read(ctx context.Context, yield func(lake.Row) bool) {
+	hasNewColumns := true
+	r.converter.OnChange = func(schema.ID, bool) { hasNewColumns = true }
+	for record, err := range r.consumer.Records(ctx) {
+		_, isDamaged := errors.AsType[*client.BatchError](err)
+		switch {
+		case errors.Is(err, storage.ErrNewerFormat): // a newer version can read the batch
+			r.err, r.isBeyond = err, true
+			return
+		case isDamaged:
+			r.state.AddGap(ledger.Gap{Kind: "damaged", Offsets: -1, Time: time.Now().UTC()})
+			continue
+		case err != nil:
+			r.err = err
+			return
+		case record.EraseMarker:
+			r.addMarker(&record)
+			continue
+		}
+		row := lake.Row{AppendTime: record.AppendTime}
+		row.Cells, row.Bytes = r.converter.Convert(&record, r.state.Rows)
+		if err := r.converter.Err(); err != nil { // the record could be decoded later
+			r.err, r.isBeyond = err, true
+			return
+		}
+		if hasNewColumns {
+			row.Layout, hasNewColumns = r.converter.Layout(), false
+		}
+		r.state.Rows++
+		r.writer.read.Add(1)
+		if !yield(row) {
+			return
+		}
+	}
+}
+
+// addMarker stores no row, because that would keep the key.
+func (r *reading) addMarker(marker *client.Record) {
+	e := ledger.Erasure{Digest: ledger.DigestOf(marker.Key), Before: r.state.Rows, Requested: time.Now().UTC()}
+	if marker.Partition != nil {
+		e.Partition, e.AppendTime = new(int64(*marker.Partition)), marker.AppendTime.UTC()
+	}
+	r.erasures = append(r.erasures, e)
+}
+
+func (r *reading) addGap(g client.Gap) {
+	kind := "trimmed"
+	if g.Compacted {
+		kind = "compacted"
+	} else if g.Lost {
+		kind = "lost"
+	}
+	r.state.AddGap(ledger.Gap{Kind: kind, Range: g.Range, Offsets: g.Offsets, Time: time.Now().UTC()})
+}
+
+func describeGap(g ledger.Gap) string {
+	switch g.Kind {
+	case "compacted":
+		return "compaction removed tombstones before the table had them, so deleted keys can appear to exist"
+	case "damaged":
+		return "a damaged batch was skipped"
+	}
+	return terminal.GapText(client.Gap{Lost: g.Kind == "lost", Range: g.Range, Offsets: g.Offsets})
+}
+
+func (r *reading) commit(ctx context.Context, a *lake.Attempt) (err error) {
+	if fields := r.converter.Fields(); len(fields) > 0 {
+		if a.State.Columns, err = json.Marshal(fields); err != nil {
+			return err
+		}
+	}
+	if err := a.RequestErasures(ctx, r.erasures); err != nil {
+		return err
+	}
+	return a.Commit(ctx)
+}

@@ -1,0 +1,215 @@
+package writer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// maxSlice is the longest time for which one task of a visit keeps other tables waiting.
+	maxSlice = 20 * time.Second
+	// A table is maintained after this many commits, or after this time.
+	commitsPerMaintenance = 30
+	maintenanceInterval   = time.Hour
+	// obstacleDelay is the pause before an erasure that cannot complete is examined again.
+	obstacleDelay = 10 * time.Minute
+)
+
+// GroupPrefix starts the name of the consumer group that holds a table's position.
+const GroupPrefix = "iceberg-"
+
+// visits is what one visit leaves to the next. Losing it costs only work.
+type visits struct {
+	tableID string
+	// rows and gaps are the table's counts when it was last seen.
+	rows, gaps int64
+	// groupCursor is the position that the group is known to have, if hasGroup.
+	groupCursor string
+	hasGroup    bool
+
+	maintainedAt     time.Time
+	maintainedCommit int64
+	blockedAt        time.Time // of an erasure
+	hasMore          bool      // an earlier task of the visit has left work
+
+	undecoded                                 *codec.Report
+	reminder, rivals, obstacles, uncheckedGap reminder
+}
+
+// visit does all that is due, and reports whether some of it is left. A failure of the cluster does
+// not keep the table from being erased and maintained.
+func (w *Writer) visit(ctx context.Context, e *entry) (hasMore bool, _ error) {
+	defer e.table.Release()
+	if err := w.load(ctx, e); err != nil || !e.table.IsLoaded() {
+		return false, err
+	}
+	defer w.observe(e)
+	var first error
+	for _, task := range []func(context.Context, *entry) (bool, error){w.append, w.moveGroup, w.erase, w.maintain} {
+		if !e.table.IsLoaded() || ctx.Err() != nil {
+			break
+		}
+		e.hasMore = hasMore
+		isLeft, err := task(ctx, e)
+		hasMore, first = hasMore || isLeft, cmp.Or(first, err)
+	}
+	if hasMore && errors.Is(first, storage.ErrTopicNotFound) {
+		return true, nil // the error can end the run, so it waits for the table's erasures
+	}
+	return hasMore, first
+}
+
+func (w *Writer) load(ctx context.Context, e *entry) error {
+	t := e.table
+	err := t.Load(ctx)
+	if errors.Is(err, lake.ErrNoTable) {
+		// A mistyped or forbidden topic must not leave a table behind.
+		if err = w.checkTopic(ctx, e); err == nil {
+			err = t.LoadOrCreate(ctx)
+		}
+		if e.isDeleted = w.isTopicDeleted(e, err); e.isDeleted {
+			t.State = ledger.State{}
+			return nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+	if e.tableID != t.ID() {
+		w.deps.Say("topic %s: its table is %s, at %s", e.topic, lake.NameTable(e.topic), t.Location())
+		e.visits = visits{
+			tableID: t.ID(), rows: t.State.Rows, gaps: t.State.GapCount,
+			undecoded: &codec.Report{Say: func(format string, args ...any) {
+				w.deps.Say("topic %s: %s", e.topic, fmt.Sprintf(format, args...))
+			}},
+		}
+	}
+	if t.State.Run != w.run && t.State.Rows > e.rows && e.rivals.isDue(true) {
+		w.deps.Say(
+			"topic %s: another process also writes its table; no record is duplicated, but one is enough",
+			e.topic,
+		)
+	}
+	w.observe(e)
+	return nil
+}
+
+// checkTopic makes a read that ends before the first record.
+func (w *Writer) checkTopic(ctx context.Context, e *entry) error {
+	c, err := w.deps.Source.Consume(e.topic, client.ConsumeConfig{
+		Until: client.At(time.Unix(0, 0)), OnGap: func(client.Gap) {},
+	})
+	if err != nil {
+		return err
+	}
+	for _, err = range c.Records(ctx) {
+		break
+	}
+	return err
+}
+
+// observe updates the metrics from the table's state, so they include a commit whose response was
+// lost.
+func (w *Writer) observe(e *entry) {
+	s := &e.table.State
+	if s.Run == w.run {
+		w.committed.Add(s.Rows - e.rows)
+		w.gaps.Add(s.GapCount - e.gaps)
+		for _, g := range s.Gaps[max(0, len(s.Gaps)-int(s.GapCount-e.gaps)):] {
+			w.deps.Say("topic %s: gap: %s", e.topic, describeGap(g))
+		}
+	}
+	e.rows, e.gaps = s.Rows, s.GapCount
+	if !s.UncheckedSince.IsZero() && e.uncheckedGap.isDue(true) {
+		w.deps.Say("topic %s: a gap may have hidden an erasure: repeat the topic's erasures with `malachi-iceberg "+
+			"erase`, and then pass it --accept-gaps", e.topic)
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	e.status.erasingSince, e.status.hasUncheckedGap = s.FindOldestErasure(), !s.UncheckedSince.IsZero()
+}
+
+// moveGroup commits the table's position, so that erase markers stay until the table has them. It
+// follows the table's commit, which has recorded the markers before that position.
+func (w *Writer) moveGroup(ctx context.Context, e *entry) (hasMore bool, _ error) {
+	cursor := e.table.State.Cursor
+	if (e.hasGroup && e.groupCursor == cursor) || e.isDeleted {
+		return false, nil
+	}
+	group := GroupPrefix + e.tableID
+	if err := w.deps.Source.MoveGroup(ctx, e.topic, group, cursor); err != nil {
+		return false, fmt.Errorf("commit the position to the group %s: %w", group, err)
+	}
+	e.groupCursor, e.hasGroup = cursor, true
+	return false, nil
+}
+
+func (w *Writer) erase(ctx context.Context, e *entry) (hasMore bool, _ error) {
+	t, pending := e.table, e.table.State.Erasures
+	pending.IsUrgent = pending.IsUrgent || e.isMissing // no more markers can come
+	isDue := pending.IsDue(time.Now()) && time.Since(e.blockedAt) >= obstacleDelay
+	isLast := !w.cfg.Follow && !e.hasMore && pending.Count > 0
+	if !isDue && !isLast && !t.IsErasing() {
+		return false, nil
+	}
+	progress, err := t.Erase(ctx, time.Now().Add(maxSlice))
+	switch {
+	case err != nil:
+		return false, err
+	case progress.Obstacle != "" && isLast:
+		return false, fmt.Errorf("%w: an erasure is incomplete, because %s", exit.ErrPartly, progress.Obstacle)
+	case progress.Obstacle != "":
+		e.blockedAt = time.Now()
+		if e.obstacles.isDue(progress.Obstacle) {
+			w.deps.Say("topic %s: an erasure is incomplete, because %s", e.topic, progress.Obstacle)
+		}
+		return false, nil
+	case progress.Completed > 0:
+		w.erased.Add(progress.Completed)
+		w.deps.Say("topic %s: %s", e.topic, DescribeCompletion(progress))
+	}
+	return t.IsErasing() || (!w.cfg.Follow && t.State.Erasures.Count > 0), nil
+}
+
+// DescribeCompletion reports complete erasures, without their keys.
+func DescribeCompletion(p lake.Progress) string {
+	text := fmt.Sprintf("completed %s, and removed %s", terminal.Count(p.Completed, "erasure"),
+		terminal.Count(p.Rows, "row"))
+	if p.Note != "" {
+		text += "; " + p.Note
+	}
+	return text
+}
+
+func (w *Writer) maintain(ctx context.Context, e *entry) (hasMore bool, err error) {
+	t := e.table
+	isDue := t.State.Commit-e.maintainedCommit >= commitsPerMaintenance ||
+		time.Since(e.maintainedAt) >= maintenanceInterval
+	isLast := !w.cfg.Follow && !e.hasMore
+	if !isDue && !isLast {
+		return false, nil
+	}
+	if hasMore, err = t.Maintain(ctx, time.Now().Add(maxSlice)); err == nil && !hasMore {
+		e.maintainedAt, e.maintainedCommit = time.Now(), t.State.Commit
+	} else {
+		e.maintainedAt = time.Time{}
+	}
+	return hasMore, err
+}
+
+// isTopicDeleted reports whether an error of a read means that a topic which was listed is gone.
+func (w *Writer) isTopicDeleted(e *entry, err error) bool {
+	return errors.Is(err, storage.ErrTopicNotFound) && !slices.Contains(w.cfg.Topics.ListLiterals(), e.topic)
+}
