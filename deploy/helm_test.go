@@ -111,7 +111,7 @@ func decode(t *testing.T, rendered string) (o objects) {
 		if head.Kind == "ConfigMap" && head.Metadata.Name == "logs" {
 			into = &o.formerConfig
 		}
-		if head.Metadata.Name == "logs-mirror" {
+		if head.Metadata.Name == "logs-mirror" || head.Metadata.Name == "logs-iceberg" {
 			into = map[string]any{
 				"Service": &service, "NetworkPolicy": &o.copierNetwork, "ServiceMonitor": &o.copierMonitor,
 			}[head.Kind]

@@ -97,6 +97,26 @@ services:
     network_mode: none
     volumes: ["versitygw:/buckets"]
 
+  # With COMPOSE_PROFILES=minio,tables: keeps topics as Iceberg tables in s3://malachi/lake.
+  iceberg:
+    profiles: [tables]
+    build:
+      context: ../..
+      dockerfile: deploy/compose/Dockerfile
+      target: iceberg
+    command: [sync, "${TABLES_TOPICS:-*}", --follow, "--to=s3://malachi/lake?path_style=true&endpoint=http://s3:9000"]
+    restart: unless-stopped
+    stop_grace_period: 30s
+    networks: [inner]
+    depends_on: [broker1, broker2, broker3]
+    environment:
+      MALACHI_SERVER: broker1:4040,broker2:4040,broker3:4040
+      MALACHI_KEY: ${TABLES_KEY:-}
+      MALACHI_ALLOW_PLAINTEXT: "true"
+      AWS_ACCESS_KEY_ID: malachi
+      AWS_SECRET_ACCESS_KEY: ${S3_SECRET_KEY:?copy .env.example to .env and set it there}
+      OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
+
   # Monitoring, with COMPOSE_PROFILES=minio,obs: Grafana on port 3000 and Prometheus on 9090. The
   # collector prints traces and logs if OTEL_EXPORTER_OTLP_ENDPOINT is http://collector:4318.
   prometheus:

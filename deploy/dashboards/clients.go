@@ -252,3 +252,26 @@ func mirrors() dashboard {
 		},
 	}
 }
+
+func tables() dashboard {
+	return dashboard{
+		name: "tables", title: "tables", description: "Iceberg tables. It has no data unless malachi-iceberg reports.",
+		rows: [][]panel{
+			{
+				graph("Lag", "s", line("slowest table", highest(gauge("malachi_iceberg_lag_seconds")))).
+					describe("Time since a table had all records of its topic. It grows between commits."),
+				graph(
+					"Oldest pending erasure",
+					"s",
+					line("age", highest(gauge("malachi_iceberg_erasure_age_seconds"))),
+				).
+					describe("It includes gaps that can hide an erasure. The writer's log names the topic."),
+			},
+			{
+				graph("Rows", "rps", line("committed", sum(rate("malachi_iceberg_records_total")))),
+				graph("Tables", "short", line("all", sum(gauge("malachi_iceberg_tables"))),
+					line("failing", sum(gauge("malachi_iceberg_failed_tables")))),
+			},
+		},
+	}
+}

@@ -24,7 +24,8 @@ func main() {
 
 func listDashboards() []dashboard {
 	return []dashboard{
-		overview(), topics(), groups(), clients(), transactions(), mirrors(), durability(), tiering(), broker(),
+		overview(), topics(), groups(), clients(), transactions(), mirrors(), tables(), durability(), tiering(),
+		broker(),
 	}
 }
 

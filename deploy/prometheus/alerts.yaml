@@ -275,6 +275,21 @@ groups:
         annotations:
           summary: "The copier {{ $labels.instance }} cannot copy {{ $value }} of its topics"
           runbook: docs/alerts.md#malachitopicsnotcopied
+      - alert: MalachiTableBehind
+        # This and the next need the metrics of malachi-iceberg, over OTLP or from --metrics.
+        expr: max by (malachi_cluster, instance) (last_over_time(malachi_iceberg_lag_seconds[90s])) > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An Iceberg table of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind its topic"
+          runbook: docs/alerts.md#malachitablebehind
+      - alert: MalachiTableErasurePending
+        # The window bridges a restart of the writer, and keeps the alert for a while if it stays down.
+        expr: max by (malachi_cluster) (max_over_time(malachi_iceberg_erasure_age_seconds[10m])) > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "An Iceberg table may have held erased rows for {{ $value | humanizeDuration }}"
+          runbook: docs/alerts.md#malachitableerasurepending
       - alert: MalachiIngestRejectsRecords
         expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_rejected_records_total[15m])) > 0
         labels: {severity: warning}

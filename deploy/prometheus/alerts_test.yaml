@@ -42,6 +42,8 @@ tests:
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_mirror_stopped{topic="orders"}', values: '2x120'}
       - {series: 'malachi_copier_skipped_topics{instance="copier"}', values: '1x120'}
+      - {series: 'malachi_iceberg_lag_seconds{instance="writer"}', values: '4000x120'}
+      - {series: 'malachi_iceberg_erasure_age_seconds{instance="writer"}', values: '4000x120'}
       - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '4000x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
       - {series: 'malachi_ingest_refused_requests_total{cause="not_found"}', values: '0x100 1x19'}
@@ -91,6 +93,8 @@ tests:
           - {labels: '{alertname="MalachiRedundancyLow"}', value: 1}
           - {labels: '{alertname="MalachiStagingLarge"}', value: 1}
           - {labels: '{alertname="MalachiStorageFailed"}', value: 1}
+          - {labels: '{alertname="MalachiTableBehind"}', value: 1}
+          - {labels: '{alertname="MalachiTableErasurePending"}', value: 1}
           - {labels: '{alertname="MalachiTopicsNotCopied"}', value: 1}
           - {labels: '{alertname="MalachiTransactionStuck"}', value: 1}
           - {labels: '{alertname="MalachiUploadBacklogGrows"}', value: 1}
@@ -133,6 +137,8 @@ tests:
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
       - {series: 'malachi_mirror_stopped{topic="orders"}', values: '0x120'}
       - {series: 'malachi_copier_skipped_topics{instance="copier"}', values: '0x120'}
+      - {series: 'malachi_iceberg_lag_seconds{instance="writer"}', values: '70x120'}
+      - {series: 'malachi_iceberg_erasure_age_seconds{instance="writer"}', values: '300x120'}
       - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '60x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}
       - {series: 'malachi_ingest_refused_requests_total{cause="temporary"}', values: '0+5x120'}

@@ -110,6 +110,9 @@ const clusterLabel = "malachi_cluster"
 // copierMetric is from a copier instead of a broker. TestMigrationGuide in e2e/kafka reads it.
 const copierMetric = "malachi_copier_skipped_topics"
 
+// icebergPrefix starts the metrics of malachi-iceberg, whose own tests compare their names.
+const icebergPrefix = "malachi_iceberg_"
+
 func TestClustersAreNotMixed(t *testing.T) {
 	t.Parallel()
 	for _, a := range alerts(t) {
@@ -241,7 +244,9 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 		var missing []string
 		for _, a := range all {
 			for _, u := range unknown(a.expr, has) {
-				missing = append(missing, a.where+" names "+u)
+				if !strings.HasPrefix(u, icebergPrefix) {
+					missing = append(missing, a.where+" names "+u)
+				}
 			}
 		}
 		if missing != nil {

@@ -71,7 +71,8 @@ func (s screen) lacks(title, pattern string) error {
 // checkFilled requires that each query has a result, and that each panel is readable.
 func (s screen) checkFilled() (err error) {
 	for title, legends := range s {
-		if title == "mirrors/Topics that are not copied" { // the test runs no copier, which must not look like 0
+		// The test runs neither a copier nor malachi-iceberg, which must not look like 0.
+		if title == "mirrors/Topics that are not copied" || strings.HasPrefix(title, "tables/") {
 			err = errors.Join(err, s.has(title, noData))
 			continue
 		}
@@ -100,7 +101,7 @@ func (m monitor) checkAlertInputs(t *testing.T, cluster string) {
 			t.Errorf("%s: got %s: %v, want no error", m.path, a.where, err)
 		}
 		for _, metric := range metricIn.FindAllStringSubmatch(a.expr, -1) {
-			if metric[1] == clusterLabel || metric[1] == copierMetric {
+			if metric[1] == clusterLabel || metric[1] == copierMetric || strings.HasPrefix(metric[1], icebergPrefix) {
 				continue
 			}
 			found, err := m.query(fmt.Sprintf("last_over_time(%s{%s=%q}[5m])", metric[1], clusterLabel, cluster))

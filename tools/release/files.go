@@ -108,6 +108,7 @@ func (r *release) archives(context.Context) error {
 		}
 		items := []item{
 			{name: "malachi", source: r.binary(t), mode: 0o755},
+			{name: "malachi-iceberg", source: r.iceberg(t), mode: 0o755},
 			{name: providerName, source: r.provider(t), mode: 0o755},
 			{name: "LICENSE", source: filepath.Join(r.root, "LICENSE"), mode: 0o644},
 			{name: "THIRD-PARTY-LICENSES", source: r.licencesPath(), mode: 0o644},

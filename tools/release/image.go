@@ -22,7 +22,7 @@ const imageUser = 10001
 // imageTag converts the version to a valid image tag.
 func (r *release) imageTag() string { return strings.ReplaceAll(r.version, "+", "-") }
 
-// images builds archives for `docker load` that contain only the binary and CA certificates.
+// images builds archives for `docker load` that contain only the programs and CA certificates.
 func (r *release) images(context.Context) error {
 	for _, t := range r.targets {
 		if t.os != "linux" {
@@ -69,6 +69,7 @@ func (r *release) image(t target) (v1.Image, error) {
 		{name: "usr/share/doc/malachi/THIRD-PARTY-LICENSES", source: r.licencesPath(), mode: 0o644},
 	}, {
 		{name: "usr/bin/malachi", source: r.binary(t), mode: 0o755},
+		{name: "usr/bin/malachi-iceberg", source: r.iceberg(t), mode: 0o755},
 	}} {
 		var content bytes.Buffer
 		if err := writeTar(&content, items, r.made); err != nil {

@@ -30,7 +30,8 @@ type release struct {
 	root string // of the repository
 	out  string // output directory; emptied first, and removed on failure
 	work string // temporary directory
-	// number is the content of the version file. version extends it so that packages sort by commit.
+	// number is the content of the version file. version extends it so that packages sort by
+	// commit.
 	number, version string
 	commit          string    // abbreviated, with "-dirty" if there are uncommitted changes
 	made            time.Time // of the commit
@@ -191,15 +192,28 @@ func (r *release) provider(t target) string {
 	return path
 }
 
-// programs returns the main packages to build for a target.
-func (r *release) programs(t target) (packages []string) {
+// iceberg returns the path of a target's malachi-iceberg.
+func (r *release) iceberg(t target) string { return r.binary(t) + "-iceberg" }
+
+// program is a main package, and the path of its binary.
+type program struct{ dir, binary string }
+
+// programs returns what to build for a target. Their directories are in different modules.
+func (r *release) programs(t target) (all []program) {
 	if t.hasBroker() {
-		packages = append(packages, "./cmd/malachi")
+		all = append(all, program{"cmd/malachi", r.binary(t)}, program{"cmd/malachi/iceberg", r.iceberg(t)})
 	}
 	if !r.imageAndChart {
-		packages = append(packages, "./terraform/provider/cmd/"+providerName)
+		all = append(all, program{"terraform/provider/cmd/" + providerName, r.provider(t)})
 	}
-	return packages
+	return all
+}
+
+// goCommand returns a command of the go tool for a program of a target.
+func (r *release) goCommand(ctx context.Context, t target, p program, verb string, args ...string) *exec.Cmd {
+	cmd := r.command(ctx, "go", append([]string{verb, "-C", p.dir}, args...)...)
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
+	return cmd
 }
 
 // file is the path of a file of the release.
@@ -214,13 +228,12 @@ func (r *release) binaries(ctx context.Context) error {
 		targets = append(slices.Clone(targets), host)
 	}
 	for _, t := range targets {
-		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags",
-			"-w -X github.com/malachilog/malachi/internal/version.commit="+r.commit,
-			"-o", filepath.Dir(r.binary(t))+"/")
-		cmd.Args = append(cmd.Args, r.programs(t)...)
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
-		if out, err := cmd.CombinedOutput(); err != nil {
-			return fmt.Errorf("%s: %w: %s", t, err, out)
+		for _, p := range r.programs(t) {
+			cmd := r.goCommand(ctx, t, p, "build", "-buildvcs=false", "-trimpath", "-ldflags",
+				"-w -X github.com/malachilog/malachi/internal/version.commit="+r.commit, "-o", p.binary)
+			if out, err := cmd.CombinedOutput(); err != nil {
+				return fmt.Errorf("%s for %s: %w: %s", p.dir, t, err, out)
+			}
 		}
 	}
 	return nil

@@ -75,29 +75,14 @@ func (r *release) materials(ctx context.Context) error {
 func (r *release) modules(ctx context.Context) ([]*module, error) {
 	found := map[string]*module{}
 	for _, t := range r.targets {
-		cmd := r.command(ctx, "go", "list", "-deps", "-f",
-			"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}")
-		cmd.Args = append(cmd.Args, r.programs(t)...)
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
-		out, err := cmd.Output()
-		if err != nil {
-			return nil, fmt.Errorf("go list: %w", err)
-		}
-		for line := range strings.Lines(string(out)) {
-			words := strings.Split(strings.TrimSpace(line), "\t")
-			if len(words) != 4 {
-				continue
+		for _, p := range r.programs(t) {
+			out, err := r.goCommand(ctx, t, p, "list", "-deps", "-f",
+				"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}").Output()
+			if err == nil {
+				err = readModules(found, string(out))
 			}
-			m := found[words[0]]
-			if m == nil {
-				m = &module{path: words[0], version: words[1]}
-				found[m.path] = m
-			}
-			for dir := words[3]; len(dir) >= len(words[2]); dir = filepath.Dir(dir) {
-				// A package may have a licence of its own.
-				if err := m.read(dir); err != nil {
-					return nil, err
-				}
+			if err != nil {
+				return nil, fmt.Errorf("list the modules of %s: %w", p.dir, err)
 			}
 		}
 	}
@@ -115,8 +100,30 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 	for _, m := range found {
 		all = append(all, m)
 	}
-	slices.SortFunc(all, func(a, b *module) int { return cmp.Compare(a.path, b.path) })
+	slices.SortFunc(all, func(a, b *module) int { return cmp.Compare(a.path+" "+a.version, b.path+" "+b.version) })
 	return all, nil
+}
+
+// readModules adds the modules of a list of packages. Two programs can link different versions of
+// one.
+func readModules(found map[string]*module, list string) error {
+	for line := range strings.Lines(list) {
+		words := strings.Split(strings.TrimSpace(line), "\t")
+		if len(words) != 4 || words[0] == "github.com/malachilog/malachi" {
+			continue
+		}
+		name := words[0] + "@" + words[1]
+		if found[name] == nil {
+			found[name] = &module{path: words[0], version: words[1]}
+		}
+		for dir := words[3]; len(dir) >= len(words[2]); dir = filepath.Dir(dir) {
+			// A package may have a licence of its own.
+			if err := found[name].read(dir); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // consolePackages lists the npm packages in the console's bundle, as its build recorded them.
@@ -236,13 +243,9 @@ func (r *release) vulnerabilities(ctx context.Context) error {
 		return err
 	}
 	for _, t := range r.targets {
-		programs := []string{r.provider(t)}
-		if t.hasBroker() {
-			programs = append(programs, r.binary(t))
-		}
-		for _, program := range programs {
-			if err := scanBinary(ctx, db, program); err != nil {
-				return fmt.Errorf("%s for %s: %w", filepath.Base(program), t, err)
+		for _, p := range r.programs(t) {
+			if err := scanBinary(ctx, db, p.binary); err != nil {
+				return fmt.Errorf("%s for %s: %w", filepath.Base(p.binary), t, err)
 			}
 		}
 	}

@@ -42,6 +42,7 @@ func (r *release) pack(t target, format string) error {
 	scripts := filepath.Join(r.root, "deploy", "packages")
 	contents := files.Contents{
 		{Source: r.binary(t), Destination: "/usr/bin/malachi", FileInfo: &files.ContentFileInfo{Mode: 0o755}},
+		{Source: r.iceberg(t), Destination: "/usr/bin/malachi-iceberg", FileInfo: &files.ContentFileInfo{Mode: 0o755}},
 		{Source: r.unit(brokerUnit), Destination: "/usr/lib/systemd/system/" + brokerUnit},
 		{Source: r.unit(copierUnit), Destination: "/usr/lib/systemd/system/" + copierUnit},
 		{

@@ -74,7 +74,7 @@ func TestLaterPackagesUpgradeEarlierOnes(t *testing.T) {
 	}
 	r := release{root: "../..", work: t.TempDir(), out: t.TempDir(), maintainer: maintainer, made: time.Now()}
 	linux := target{"linux", "amd64"}
-	paths := []string{r.binary(linux), r.licencesPath()}
+	paths := []string{r.binary(linux), r.iceberg(linux), r.licencesPath()}
 	for _, name := range slices.Concat(pages, shells) {
 		paths = append(paths, filepath.Join(r.work, name))
 	}

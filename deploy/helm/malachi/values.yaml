@@ -159,6 +159,20 @@ copiers: []
 #    podAnnotations: {}
 #    podLabels: {}
 
+# Writers of Iceberg tables. Each is a Deployment that runs `malachi-iceberg sync`. See "Iceberg tables"
+# in docs/kubernetes.md.
+tables: []
+#  - name: lake # required
+#    topics: ["shop.*"] # required
+#    to: s3://lake/tables # a bucket URL; required without a catalog
+#    catalog: https://catalog.example.com
+#    keySecret: malachi-tables # with key: an API key of this cluster
+#    envFrom: [] # such as a secret with the credentials of the bucket and the catalog
+#    serviceAccount: lake-writer # an existing one, such as with an IAM role for the bucket
+#    extraArgs: [] # such as [--warehouse, lake]
+#    resources: {} # default: 512Mi of memory as request and limit, and a request of 100m of CPU
+#    # extraVolumes, extraVolumeMounts, nodeSelector, tolerations, podAnnotations and podLabels are as above.
+
 networkPolicy:
   enabled: true
   clients: [] # NetworkPolicy `from` entries for the API and Kafka ports; empty allows all

@@ -35,11 +35,13 @@ spec:
       {{- with .Values.networkPolicy.monitoring }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
-    {{- if .Values.copiers }}
+    {{- range $kind, $clients := dict "mirror" .Values.copiers "iceberg" .Values.tables }}
+    {{- if $clients }}
     - from:
         - podSelector:
-            matchLabels: {{- include "malachi.copierSelector" . | nindent 14 }}
+            matchLabels: {{- include "malachi.clientSelector" (dict "root" $ "kind" $kind) | nindent 14 }}
       ports:
         - port: api
+    {{- end }}
     {{- end }}
 {{- end }}
