@@ -297,6 +297,21 @@ func TestOutdatedBackupOfUsersRevivesNoRevokedKey(t *testing.T) {
 	})
 }
 
+func TestLogoutDoesNotOutdateTheBackupOfUsers(t *testing.T) {
+	simulate(t, protectedBy(rootKey, 1), func(f *fixture) {
+		f.fillSource()
+		call(f, f.Client.Access().RevokeSubject, &v1.RevokeSubjectRequest{User: "app", Subject: "ann"})
+		f.Sleep(time.Minute)
+		f.PowerLoss(f.Running()...)
+
+		n := f.newCluster(protectedBy(rootKey, 1))
+		if result := n.restoreFrom(f.Cluster.Bucket.URL); strings.Contains(result.Stderr, "lacks their last changes") {
+			f.t.Errorf("got %+v, want no notice about the backup", result)
+		}
+		n.requireReaders("app", "leaked")
+	})
+}
+
 // A caller in both groups is denied the topic, and would get it if only "staff" were restored.
 func TestOutdatedBackupOfUsersLiftsNoDenial(t *testing.T) {
 	inv.Covers(t, "INV-A5")

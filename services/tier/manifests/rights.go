@@ -83,7 +83,8 @@ func dropFrom[S ~[]E, E any](all S, drop func(E) bool) S {
 	return slices.DeleteFunc(slices.Clone(all), drop)
 }
 
-func encodeRights(st *access.State) ([]byte, error) {
+// listDigests returns the value of Rights.digests.
+func listDigests(st *access.State) []uint64 {
 	digests := []uint64{digestSecret(st)}
 	for _, u := range st.Users("") {
 		filterUser(u, func(digest uint64) bool {
@@ -97,6 +98,10 @@ func encodeRights(st *access.State) ([]byte, error) {
 		}
 	}
 	slices.Sort(digests)
+	return digests
+}
+
+func encodeRights(st *access.State) ([]byte, error) {
 	out := []byte(rightsMagic)
 	if denied := st.ACLs().Denying(); len(denied) > 0 {
 		encoded, err := denied.Encode()
@@ -106,7 +111,7 @@ func encodeRights(st *access.State) ([]byte, error) {
 		out = binary.BigEndian.AppendUint64([]byte(denyingMagic), uint64(len(encoded)))
 		out = append(out, encoded...)
 	}
-	for _, word := range append([]uint64{st.Version(), uint64(st.Mode())}, digests...) {
+	for _, word := range append([]uint64{st.Version(), uint64(st.Mode())}, listDigests(st)...) {
 		out = binary.BigEndian.AppendUint64(out, word)
 	}
 	return binary.BigEndian.AppendUint64(out, computeDigest(out)), nil
@@ -203,6 +208,15 @@ func (r Rights) Level() storage.Level {
 		return storage.LevelDenyACLs
 	}
 	return 0
+}
+
+// DiffersOnlyInTokens reports whether r has revoked tokens since an older state, and has the same
+// rights otherwise.
+func (r Rights) DiffersOnlyInTokens(old *access.State) bool {
+	digests := listDigests(old)
+	missing := slices.DeleteFunc(slices.Clone(digests), r.has)
+	return len(digests) == len(r.digests) && slices.Equal(missing, []uint64{digestSecret(old)}) &&
+		r.mode == old.Mode() && slices.Equal(r.denied, old.ACLs().Denying())
 }
 
 // Restrict returns an older state without the rights that r lacks, with the DENY ACLs of both, and

@@ -163,7 +163,9 @@ func restrictUsers(
 		return saved, nil, explainUnreadable("the record of revocations", err)
 	}
 	users := saved
-	if rights.Version > saved.Version() {
+	// A logout changes only the rights. It needs no repetition, because the new secret ends all
+	// tokens.
+	if rights.Version > saved.Version() && !rights.DiffersOnlyInTokens(&saved) {
 		var changed []string
 		// Anyone who can write to the bucket can forge the rights, so they must only take away.
 		if users, changed, err = rights.Restrict(saved, fresh); err != nil || !users.KeepsDenials(&saved) {
