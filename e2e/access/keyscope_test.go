@@ -229,6 +229,17 @@ func TestVisitorCannotRaiseAnIngestionAlert(t *testing.T) {
 			t.Errorf("%v requests are counted, want %d", got, want)
 		}
 	}
+	// Admission refuses this request.
+	revoked := c.createPageToken(key, "ann", 0)
+	testcluster.Call(t, c.as(key, 0).RevokeSubject, &v1.RevokeSubjectRequest{Subject: "ann"})
+	status := c.postRecords(revoked, "key=ann/1", "hello")
+	if got := c.metric(
+		"malachi_ingest_refused_requests_total",
+		"denied",
+	); status != http.StatusUnauthorized ||
+		got > 0 {
+		t.Errorf("a revoked token gets the status %d, and is counted %v times", status, got)
+	}
 }
 
 func TestTokenThatWritesKeysNeedsASubjectAndItsUsersGrants(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -75,7 +76,7 @@ func (r *rejections) add(err error, describe func() string) {
 
 // rejected reports the records that a successful request left out.
 func (r *Reporter) rejected(ctx context.Context, topic string, records rejections) {
-	if r == nil || records.count() == 0 || rpc.IsOfVisitor(ctx) {
+	if r == nil || records.count() == 0 || admission.IsOfVisitor(ctx) {
 		return
 	}
 	r.metrics.IngestRejected(causeInvalid, records.invalid)
@@ -111,7 +112,7 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 	case code == connect.CodeInternal:
 		cause = causeInternal
 	}
-	if cause != causeInternal && rpc.IsOfVisitor(ctx) {
+	if cause != causeInternal && admission.IsOfVisitor(ctx) {
 		return
 	}
 	r.metrics.IngestRefused(cause)

@@ -98,7 +98,7 @@ test("a feed of 64 keys", { skip }, async (t) => {
     const fixed = new Client({ servers: [site.broker.url], credential: await issue(site, keys) });
     const [ended, renewed] = [fixed, client].map((each) => each.feed(topic, { keys, last: 0 }).pages());
     await Promise.all([ended?.next(), renewed?.next()]);
-    await site.client.service(AccessService).revokeSubject({ subject: "ann" });
+    await site.client.service(AccessService).revokeSubject({ user: "(admin key)", subject: "ann" });
     await site.write(first, ["4"]);
     await assert.rejects(async () => ended?.next(), { code: Code.Unauthenticated });
     for await (const { records } of renewed ?? []) if (records.length > 0) break;

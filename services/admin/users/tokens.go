@@ -74,8 +74,8 @@ func (s *Service) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectReques
 		return nil, c.CheckSignedIn()
 	case req.GetUser() == "" && (c.Kind != access.ByKey || c.IsAdmin()):
 		// An admin usually means the tokens of an application, and would revoke nothing.
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-			"an admin must name the user whose keys have created the tokens; your own user is %s", access.Quote(c.Name()))
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "an admin must name the user whose keys have created "+
+			"the tokens, in the field user or with --user; your own user is %s", access.Quote(c.Name()))
 	}
 	if err := s.checkLevel(ctx, storage.LevelSubjectRevocations); err != nil {
 		return nil, err

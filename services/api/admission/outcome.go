@@ -23,6 +23,9 @@ type Refusal struct {
 	// IsWrite means that the call writes records. HasBatches means that they were counted as
 	// batches.
 	IsWrite, HasBatches bool
+	// IsOfVisitor means that the call has a genuine token for some record keys, even if that has
+	// expired. Sites give such tokens to their visitors.
+	IsOfVisitor bool
 }
 
 // Outcome collects what the steps of one request learn about its failure, so that its protocol can
@@ -46,6 +49,12 @@ func OutcomeOf(ctx context.Context) *Outcome {
 	return o
 }
 
+// IsOfVisitor returns Refusal.IsOfVisitor of the request that ctx belongs to.
+func IsOfVisitor(ctx context.Context) bool {
+	o := OutcomeOf(ctx)
+	return o != nil && o.Facts().IsOfVisitor
+}
+
 // Note adds facts about the request. The first value of each field stays, and a limit stays with
 // its reason.
 func (o *Outcome) Note(facts Refusal) {
@@ -64,6 +73,7 @@ func (o *Outcome) Note(facts Refusal) {
 	r.ClientID = cmp.Or(r.ClientID, facts.ClientID)
 	r.IsWrite = r.IsWrite || facts.IsWrite
 	r.HasBatches = r.HasBatches || facts.HasBatches
+	r.IsOfVisitor = r.IsOfVisitor || facts.IsOfVisitor
 }
 
 // Facts returns what has been noted. Its Reason is empty unless the request has failed.

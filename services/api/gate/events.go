@@ -113,8 +113,8 @@ func (p *pass) countAs(who subject, count int) error {
 		p.gate.usage.meter(who.user).totals.throttled.Add(1)
 		return &rpc.Error{
 			Reason: v1.Reason_OVERLOADED, Retry: time.Second, Metadata: map[string]string{"limit": "event_streams"},
-			Text: fmt.Sprintf("the token's subject is at its limit of %d event streams on this broker: close some, "+
-				"or give each user's token its own subject", MaxEventStreams),
+			Text: fmt.Sprintf("the token's subject is at its limit of %d event streams on this broker, and a large "+
+				"feed counts as several: close some, or give each user's token its own subject", MaxEventStreams),
 		}
 	}
 	p.subject, p.streams = &who, count

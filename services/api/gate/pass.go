@@ -324,6 +324,9 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 		if p.proof, err = p.prove(ctx, st, unchecked); err != nil {
 			return unmet, err
 		}
+		if p.proof.Keys != nil {
+			admission.OutcomeOf(ctx).Note(admission.Refusal{IsOfVisitor: true})
+		}
 	}
 	now := p.began // a unary call that was requested in time may outlast its credential
 	if p.call.Stream {

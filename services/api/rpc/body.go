@@ -104,13 +104,6 @@ func IsGuest(ctx context.Context) bool {
 	return ticket != nil && ticket.IsGuest()
 }
 
-// IsOfVisitor reports whether the request that ctx belongs to has a token for some record keys.
-// Sites give such tokens to their visitors.
-func IsOfVisitor(ctx context.Context) bool {
-	ticket := bodyOf(ctx).ticket
-	return ticket != nil && ticket.Token() != nil && ticket.Token().Keys != nil
-}
-
 // admit passes a call through admission, and lets its body be read.
 func (b *body) admit(
 	ctx context.Context, c *admission.Controller, call admission.Call,

@@ -144,13 +144,16 @@ func limitKeys(req *v1.CreateTokenRequest, grants access.Grants, both, written k
 func newRevokeSubject(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "revoke SUBJECT", Short: "Revoke the tokens of one subject", Args: flags.OneArg("subject"),
-		Long: `Revoke the tokens that your user has created for a subject, and end their streams,
+		Long: `Revoke the tokens that a user has created for a subject, and end their streams,
 for example after a logout. Tokens that are created afterwards work. Exit code 7
-means that some brokers did not confirm the change.`,
+means that some brokers did not confirm the change.
+
+The default user is your own, but an admin must name one. The tokens of an admin
+key belong to the user '(admin key)'.`,
 		Example: "  malachi token revoke ann\n  malachi token revoke ann --user chat-server",
 	}
 	req := &v1.RevokeSubjectRequest{}
-	cmd.Flags().StringVar(&req.User, "user", "", "revoke the tokens that this `USER` has created (required of an admin)")
+	cmd.Flags().StringVar(&req.User, "user", "", "revoke the tokens that this `USER` has created")
 	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		req.Subject = args[0]
 		resp, err := session.Call(ctx, s, "revoke tokens", s.Access().RevokeSubject, req)

@@ -440,7 +440,8 @@ error. Most senders then drop the whole batch, and syslog-ng can resend it indef
 \`denied\` covers requests without a valid credential or grant. It also covers requests that are
 refused before authentication because of their host, origin or gRPC encoding. Anyone can send such
 requests, so they fire the alert only if they occurred both in the last 5 minutes and in the 10
-minutes before.
+minutes before. Once a token that is limited to record keys is verified, only the internal errors of
+its requests count.
 
 Search the broker logs for \`an ingestion request was refused\`, which names the topic and the error.
 For \`not_found\`, create the topic. For \`denied\`, check what the error names: the sender's key and
