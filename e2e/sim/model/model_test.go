@@ -25,7 +25,14 @@ func (f *fixture) consumeChanged(change func(value, tombstone *Seen)) error {
 }
 
 func (f *fixture) read(reader Reader, ids ...int) Read {
-	all := []Seen{{Key: "b", IsMarker: true}, see(1, "a", "x"), see(2, "a", "y"), see(3, "b", "z"), see(4, "b", ""), see(5, "c", "v")}
+	all := []Seen{
+		{Key: "b", IsMarker: true},
+		see(1, "a", "x"),
+		see(2, "a", "y"),
+		see(3, "b", "z"),
+		see(4, "b", ""),
+		see(5, "c", "v"),
+	}
 	read := Read{Reader: reader}
 	for _, id := range ids {
 		read.Records = append(read.Records, all[id])

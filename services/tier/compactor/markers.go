@@ -123,6 +123,15 @@ func (p *plan) planMarkers() {
 	}
 }
 
+// listSparedMarkers returns the markers of a range that a later record must not supersede. With
+// Kafka partitions, that record can be in another one, and a consumer that reads the marker after
+// it deletes a live key (INV-F5). Such a marker is therefore spared only for a consumer group.
+func (p *plan) listSparedMarkers(r *rangePlan) []storage.Offset {
+	return slices.DeleteFunc(p.topic.Compaction.ListExpiringMarkers(r.ID), func(o storage.Offset) bool {
+		return p.topic.IsPinned() && !p.hasGroupBefore(r, o+1)
+	})
+}
+
 // location identifies a record of a topic.
 type location struct {
 	in     storage.RangeID
@@ -149,8 +158,8 @@ func (p *pass) expireMarkers(ctx context.Context, work map[storage.RangeID]*rang
 	return kept, nil
 }
 
-// findHidingMarkers returns the planned markers whose keys have a value. Keeping them reveals no
-// key that the topic would not hold anyway.
+// findHidingMarkers returns the planned markers whose keys have a value in another range. Keeping
+// them reveals no key that the topic would not hold anyway.
 func (p *pass) findHidingMarkers(ctx context.Context) (map[location]bool, error) {
 	defer p.doneBytes.Store(p.doneBytes.Load()) // the total leaves these reads out
 	byKey := map[compaction.KeyDigest][]location{}
@@ -177,7 +186,9 @@ func (p *pass) findHidingMarkers(ctx context.Context) (map[location]bool, error)
 				return
 			}
 			for _, at := range byKey[compaction.DigestOf(rec.Key)] {
-				hiding[at] = true
+				if at.in != r.ID { // in its own range, the value was written after the erasure
+					hiding[at] = true
+				}
 			}
 		}); err != nil {
 			return nil, err

@@ -65,6 +65,43 @@ func TestLaterRecordDoesNotSupersedeAMarker(t *testing.T) {
 	})
 }
 
+func TestMarkerInAPartitionIsSparedOnlyForGroups(t *testing.T) {
+	inv.Covers(t, "INV-F5", "INV-I2")
+	check := func(t *testing.T, hasGroup bool) {
+		bubble(t, func(t *testing.T, f *fixture) {
+			f.expires = true
+			f.recreate(3)
+			f.StartAll()
+			home := f.topic().Partitions.HomeOf([]byte("k"))
+			f.put(home, "k", "old")
+			want := []string{fmt.Sprint(home, ":new")}
+			if hasGroup {
+				store := group.Change{Kind: group.Store, Offsets: group.Offsets{{Partition: home}}}
+				f.MustApply(&metadata.ChangeGroups{Changes: []metadata.GroupChange{
+					{TopicName: name, Topic: f.uid, Group: "g", Change: store},
+				}})
+				want = slices.Insert(want, 0, fmt.Sprint(home, ":deleted"))
+			}
+			f.erase("k")
+			f.awaitRequests()
+			f.put(home, "k", "new")
+			f.compact()
+			if got := f.readHistory("k"); !slices.Equal(got, want) {
+				t.Errorf("got %v, want %v", got, want)
+			}
+			f.MustApply(&metadata.ChangeGroups{Changes: []metadata.GroupChange{
+				{TopicName: name, Topic: f.uid, Group: "g", Change: group.Change{Kind: group.Delete}},
+			}})
+			f.skipDays(8)
+			if got := f.readHistory("k"); len(got) != 1 {
+				t.Errorf("got %v after the marker's retention", got)
+			}
+		})
+	}
+	t.Run("without a group", func(t *testing.T) { check(t, false) })
+	t.Run("with a group", func(t *testing.T) { check(t, true) })
+}
+
 func TestPassStopsWhenASettingKeepsItsMarkers(t *testing.T) {
 	inv.Covers(t, "INV-C15")
 	bubble(t, func(_ *testing.T, f *fixture) {

@@ -63,7 +63,7 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
 		byRules[w.rules] = w
-		w.rules.SpareMarkers(p.plan.topic.Compaction.ListExpiringMarkers(r.ID))
+		w.rules.SpareMarkers(p.plan.listSparedMarkers(r))
 		if p.plan.mayHaveMovedKeys(r) {
 			// The key can have an older value in another partition, which a lookup would return
 			// once the tombstone is gone. If findValued could not collect the keys, all tombstones
