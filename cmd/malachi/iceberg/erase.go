@@ -93,10 +93,11 @@ func (o *eraseOptions) run(cmd *cobra.Command, std terminal.Streams, topic strin
 	}
 	defer o.close()
 	say := newSayer(std.Err)
-	err = writer.EraseByHand(ctx, lake.NewTable(catalog, topic), req, writer.Deps{
+	table := lake.NewTable(catalog, topic)
+	err = writer.EraseByHand(ctx, table, req, writer.Deps{
 		Say: say, Explain: func(err error) error { return explain("", err) },
 	})
-	if err == nil {
+	if err == nil && table.State.Erasures.Count == 0 {
 		say("all requested erasures of the table %s are complete", lake.NameTable(topic))
 	}
 	return err

@@ -198,6 +198,10 @@ func TestErasureOutlivesItsTopic(t *testing.T) {
 	check(t, follower.Process.Kill())
 	_ = follower.Wait() // it was killed
 	f.malachi("", "topic", "delete", "people", "--yes")
+	orphan := filepath.Join(f.lake, "people", "data", "orphan.parquet")
+	check(t, os.WriteFile(orphan, nil, 0o600))
+	f.want(exit.Partly, "orphan.parquet", "sync", "people", "--to", f.lake)
+	check(t, os.Remove(orphan))
 	f.want(exit.NotFound, "completed 1 erasure", "sync", "people", "--to", f.lake, "--follow")
 }
 

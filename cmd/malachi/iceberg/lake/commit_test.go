@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/apache/iceberg-go"
@@ -116,7 +117,7 @@ func TestTablesOfOthersAreNotChanged(t *testing.T) {
 			w.change(func(tx *table.Transaction) error { return tx.UpdateSpec(true).AddIdentity("_key").Commit() })
 		},
 	} {
-		simulate(t, func(t *testing.T, w *world) {
+		simulate(t, func(_ *testing.T, w *world) {
 			prepare(w)
 			w.write("a")
 			puts := w.store.Calls(memstore.Put)
@@ -145,7 +146,7 @@ func TestGapIsRecordedAndRaisesTheErasureAge(t *testing.T) {
 		w.start = 3
 		follower, stop := w.follow()
 		defer stop()
-		time.Sleep(time.Hour)
+		synctest.Sleep(time.Hour)
 		w.wantRows("a; d", "_key")
 		gaps, sum := w.load().State.Gaps, follower.Sum()
 		if len(gaps) != 1 || gaps[0].Offsets != 2 || gaps[0].Before != 1 || sum.Gaps != 1 ||
@@ -153,7 +154,7 @@ func TestGapIsRecordedAndRaisesTheErasureAge(t *testing.T) {
 			t.Errorf("the table has the gaps %+v, and the writer reports %+v", gaps, sum)
 		}
 		check(t, w.eraseByHand(writer.Request{AcceptsGaps: true}))
-		time.Sleep(time.Minute)
+		synctest.Sleep(time.Minute)
 		if age := follower.Sum().ErasureAge; age != 0 {
 			t.Errorf("the accepted gap still has the age %v", age)
 		}

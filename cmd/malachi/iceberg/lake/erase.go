@@ -57,7 +57,9 @@ type Progress struct {
 	Completed int64
 	// Rows is how many rows this process has removed for them.
 	Rows int64
-	// Set has the complete erasures, or is nil.
+	// AwaitsRead means that their rows are gone, but the topic's unread records can bring more.
+	AwaitsRead bool
+	// Set has the erasures whose rows are gone, or is nil.
 	Set *ledger.ErasureSet
 	// Obstacle, if not empty, says why they cannot complete yet, and what to do.
 	Obstacle string
@@ -70,13 +72,14 @@ func (t *Table) IsErasing() bool { return t.pass != nil && !t.pass.isBlocked }
 
 // Erase works on the pending erasures until about the deadline. It keeps no phase: each call looks
 // at the table as it is, and completes the erasures only if it finds none of their rows in any
-// snapshot, and has deleted all other files (INV-I2).
-func (t *Table) Erase(ctx context.Context, deadline time.Time) (Progress, error) {
-	progress, err := t.erase(ctx, deadline)
+// snapshot, and has deleted all other files (INV-I2). settled is how many erasures the table had
+// before its last read that reached the topic's end.
+func (t *Table) Erase(ctx context.Context, deadline time.Time, settled int64) (Progress, error) {
+	progress, err := t.erase(ctx, deadline, settled)
 	return progress, t.fail(ctx, err)
 }
 
-func (t *Table) erase(ctx context.Context, deadline time.Time) (progress Progress, _ error) {
+func (t *Table) erase(ctx context.Context, deadline time.Time, settled int64) (progress Progress, _ error) {
 	p, err := t.continuePass(ctx)
 	if p == nil {
 		return progress, err
@@ -92,6 +95,9 @@ func (t *Table) erase(ctx context.Context, deadline time.Time) (progress Progres
 	if progress.Obstacle, err = t.purge(ctx, holding); err != nil || progress.Obstacle != "" {
 		p.isBlocked = err == nil
 		return progress, err
+	}
+	if p.set.RemovesLaterRows() && p.done+p.count > settled {
+		return Progress{AwaitsRead: true, Rows: p.rows, Set: p.set}, nil
 	}
 	if err := t.completeErasures(ctx, p.count); err != nil {
 		return progress, err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/apache/iceberg-go"
@@ -60,6 +61,27 @@ func TestErasureRemovesOnlyEarlierRowsOfItsKey(t *testing.T) {
 	})
 }
 
+func TestErasureWaitsForOlderRecordsOfOtherPartitions(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		home, other := new(int32(0)), new(int32(1))
+		w.add(client.Record{Key: []byte("anna"), Partition: home, Tombstone: true, EraseMarker: true})
+		// The first read has found the end of the other partition before these records.
+		w.afterCommit = func() {
+			w.add(client.Record{Key: []byte("anna"), Partition: other})
+			w.records[1].AppendTime = w.records[0].AppendTime.Add(-time.Second)
+			w.add(client.Record{Key: []byte("anna"), Partition: other})
+			if err := w.eraseByHand(writer.Request{}); err != nil || w.load().State.Erasures.Count != 1 {
+				t.Errorf("got %v, want an erasure by hand to leave the marker pending", err)
+			}
+		}
+		check(t, w.sync())
+		check(t, w.sync())
+		w.wantRows(tagValue(2), "_value")
+		w.wantGone(tagValue(1))
+	})
+}
+
 func TestFollowerGathersMarkersAndReportsTheirCompletion(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.write("anna", "bob", "carl")
@@ -67,11 +89,11 @@ func TestFollowerGathersMarkersAndReportsTheirCompletion(t *testing.T) {
 		follower, stop := w.follow()
 		defer stop()
 		w.erase("bob")
-		time.Sleep(ledger.GatherTime - time.Minute)
+		synctest.Sleep(ledger.GatherTime - time.Minute)
 		if sum := follower.Sum(); sum.ErasedKeys != 0 || sum.ErasureAge == 0 || w.group != len(w.records) {
 			t.Errorf("while the markers wait: %+v, with the group at %d", sum, w.group)
 		}
-		time.Sleep(time.Minute)
+		synctest.Sleep(time.Minute)
 		w.wantRows("carl", "_key")
 		if sum := follower.Sum(); sum.ErasedKeys != 2 || sum.ErasureAge != 0 {
 			t.Errorf("afterwards: %+v", sum)
@@ -186,12 +208,12 @@ func TestErasureWaitsUntilTheStoreHasDeletedItsFiles(t *testing.T) {
 		w.store.Inject(memstore.Fault{Kind: memstore.DeleteNothing, Op: memstore.Delete})
 		follower, stop := w.follow()
 		defer stop()
-		time.Sleep(10 * time.Minute)
+		synctest.Sleep(10 * time.Minute)
 		if follower.Sum().ErasedKeys != 0 {
 			t.Error("the erasure is complete, although nothing was deleted")
 		}
 		w.store.Heal()
-		time.Sleep(time.Minute)
+		synctest.Sleep(time.Minute)
 		w.wantGone("anna")
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/apache/iceberg-go"
@@ -19,7 +20,7 @@ import (
 func (w *world) writeEachMinute(minutes int) {
 	for range minutes {
 		w.write("key")
-		time.Sleep(time.Minute)
+		synctest.Sleep(time.Minute)
 	}
 }
 
@@ -30,7 +31,7 @@ func (w *world) measureMetadata() int {
 
 func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		time.Sleep(22 * time.Hour)
+		synctest.Sleep(22 * time.Hour)
 		_, stop := w.follow()
 		defer stop()
 		w.writeEachMinute(200)
@@ -41,7 +42,7 @@ func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
 				size, w.measureMetadata(), objects, len(w.listObjects()))
 		}
 		w.update(table.NewSetPropertiesUpdate(iceberg.Properties{table.MaxSnapshotAgeMsKey: "10800000"}))
-		time.Sleep(9 * time.Hour)
+		synctest.Sleep(9 * time.Hour)
 		if n := len(w.engine().Metadata().Snapshots()); n > 2 {
 			t.Errorf("%d snapshots, want the last 2", n)
 		}
@@ -53,7 +54,7 @@ func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
 			t.Errorf("%d rows (%v), want %d", len(ids), err, len(w.records))
 		}
 		puts := w.store.Calls(memstore.Put)
-		time.Sleep(12 * time.Hour)
+		synctest.Sleep(12 * time.Hour)
 		if n := w.store.Calls(memstore.Put) - puts; n > 0 {
 			t.Errorf("an idle topic has caused %d writes", n)
 		}
@@ -61,14 +62,14 @@ func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
 }
 
 func TestAnotherEngineCanMaintainTheTable(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		_, stop := w.follow()
 		defer stop()
 		var want []string
 		for round := range 3 {
 			w.writeEachMinute(3)
 			w.compact()
-			time.Sleep(time.Second)
+			synctest.Sleep(time.Second)
 			w.change(func(tx *table.Transaction) error {
 				return tx.ExpireSnapshots(table.WithRetainLast(1), table.WithOlderThan(time.Millisecond))
 			})
@@ -87,7 +88,7 @@ func TestSweepSparesTheFilesOfAnAttemptThatCanStillCommit(t *testing.T) {
 		key := fmt.Sprintf("orders/data/malachi-%s/%09d-x/file.parquet", loaded.ID(), loaded.State.Commit+1)
 		w.writeObject(key, "being committed")
 		w.writeObject("orders/data/malachi-01234567/000000001-x/file.parquet", "of a renamed table")
-		time.Sleep(time.Hour)
+		synctest.Sleep(time.Hour)
 		check(t, w.sync())
 		if w.readObject(key) == nil {
 			t.Error("the file was deleted while its attempt could commit")

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
@@ -52,7 +53,7 @@ func (p *process) send(ctx context.Context, handle func() error) error {
 	case dice < 14:
 		late := time.Duration(p.sim.roll(600)) * time.Second
 		p.sim.running.Go(func() {
-			time.Sleep(late)
+			synctest.Sleep(late)
 			_ = handle()
 		})
 		return errLost
@@ -162,7 +163,7 @@ func (s *simulation) step() {
 		check(s.t, writer.EraseByHand(s.t.Context(), lake.NewTable(s.catalog(), topicName),
 			writer.Request{Keys: [][]byte{[]byte(key)}}, s.deps(nil)))
 	}
-	time.Sleep(time.Duration(s.roll(90_000)) * time.Millisecond)
+	synctest.Sleep(time.Duration(s.roll(90_000)) * time.Millisecond)
 }
 
 func (s *simulation) hasAllRecords() bool {
@@ -273,7 +274,7 @@ func (s *simulation) findLeftovers() error {
 }
 
 func runSimulation(t *testing.T, seed uint64, prepare func(*simulation)) (violation error) {
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		s := &simulation{world: w, dice: rand.New(rand.NewPCG(seed, 0))}
 		prepare(s)
 		violation = s.run(150)

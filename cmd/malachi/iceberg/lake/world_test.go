@@ -43,6 +43,8 @@ type topic struct {
 	start   int // the records before it are trimmed
 	group   int
 	schemas []schema.Compiled // an ID is a position
+	// afterCommit, if not nil, is called once, when the table's position is committed to its group.
+	afterCommit func()
 }
 
 func (s *topic) add(r client.Record) {
@@ -93,6 +95,10 @@ func (s *topic) NewDecoder(ctx context.Context, report *codec.Report) *codec.Dec
 }
 
 func (s *topic) MoveGroup(_ context.Context, _, _, cursor string) error {
+	if call := s.afterCommit; call != nil {
+		s.afterCommit = nil
+		call()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.group, _ = strconv.Atoi(cursor)
@@ -211,7 +217,7 @@ func (w *world) follow() (_ *writer.Writer, stop func()) {
 	follower := w.newWriter(w.catalog(), true)
 	var running sync.WaitGroup
 	running.Go(func() { _ = follower.Run(ctx) })
-	time.Sleep(time.Second)
+	synctest.Sleep(time.Second)
 	return follower, func() {
 		cancel()
 		running.Wait()

@@ -50,6 +50,9 @@ func (p Pending) With(file string, listed []Erasure, completed int64) Pending {
 	return next
 }
 
+// Total counts the complete and the pending erasures.
+func (p Pending) Total() int64 { return p.Done + p.Count }
+
 // IsDue reports whether a pass should start.
 func (p Pending) IsDue(now time.Time) bool {
 	return p.Count > 0 && (p.IsUrgent || now.Sub(p.Since).Abs() >= GatherTime)
@@ -68,7 +71,9 @@ type Row struct {
 type ErasureSet struct {
 	byDigest map[[sha256.Size]byte][]Erasure
 	hasTexts bool
-	matched  map[[sha256.Size]byte]bool
+	// isUnordered means that a marker is in a Kafka partition.
+	isUnordered bool
+	matched     map[[sha256.Size]byte]bool
 }
 
 // NewErasureSet returns false if an erasure is malformed.
@@ -80,9 +85,14 @@ func NewErasureSet(erasures []Erasure) (_ *ErasureSet, ok bool) {
 		}
 		digest := [sha256.Size]byte(e.Digest)
 		s.byDigest[digest], s.hasTexts = append(s.byDigest[digest], e), s.hasTexts || e.MatchesText
+		s.isUnordered = s.isUnordered || e.Partition != nil
 	}
 	return s, true
 }
+
+// RemovesLaterRows reports whether the set can remove records that are read after its markers. It
+// is then complete only once the table has read its topic to the end again (INV-I2).
+func (s *ErasureSet) RemovesLaterRows() bool { return s.isUnordered }
 
 // Removes reports whether a row is erased (INV-I2).
 func (s *ErasureSet) Removes(r *Row) bool {
@@ -115,8 +125,11 @@ func (s *ErasureSet) IsUnmatched(key []byte) bool {
 
 // follows reports whether the erasure came after a row. A key can be written again afterwards.
 func (e *Erasure) follows(r *Row) bool {
+	if e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition {
+		return r.Sequence < e.Before
+	}
 	// Partitions have no mutual order, so a new record can be read before the marker of another
-	// partition. Only the time tells it from a record of the partition that once had the key.
-	isOrdered := e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition
-	return r.Sequence < e.Before && (isOrdered || !r.AppendTime.After(e.AppendTime))
+	// partition, and an old one after it. Only the time tells them apart.
+	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
+	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && r.Sequence < e.Before)
 }

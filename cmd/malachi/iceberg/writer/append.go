@@ -44,7 +44,7 @@ type reading struct {
 // append commits the records after the table's cursor, for as long as the table's turn lasts.
 func (w *Writer) append(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	began, t := time.Now(), e.table
-	a := t.Begin()
+	a, erasures := t.Begin(), t.State.Erasures.Total()
 	r, err := w.startReading(ctx, e, &a.State, began.Add(min(w.cfg.Interval, maxSlice)))
 	if err != nil {
 		return false, err
@@ -68,6 +68,9 @@ func (w *Writer) append(ctx context.Context, e *entry) (hasMore bool, _ error) {
 		}
 	}
 	e.isDeleted, e.isMissing = w.isTopicDeleted(e, r.err), errors.Is(r.err, storage.ErrTopicNotFound)
+	if r.err == nil || e.isMissing {
+		e.settled = erasures
+	}
 	if r.err != nil && !e.isDeleted {
 		if errors.Is(r.err, errSliceEnded) {
 			return true, nil

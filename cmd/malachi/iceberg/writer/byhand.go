@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/pause"
 )
 
@@ -22,8 +23,8 @@ type Request struct {
 	AcceptsGaps bool
 }
 
-// EraseByHand records a request, and then finishes all erasures of a table. It needs no broker, and
-// can run beside a Writer, which then helps.
+// EraseByHand records a request, and then removes the rows of all pending erasures. It needs no
+// broker, and can run beside a Writer, which then helps.
 func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) error {
 	var outages reminder
 	isRecorded, last := false, int64(0)
@@ -35,18 +36,23 @@ func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) err
 			if err := record(ctx, t, req); err != nil {
 				return false, err
 			}
-			isRecorded, last = true, t.State.Erasures.Done+t.State.Erasures.Count
+			isRecorded, last = true, t.State.Erasures.Total()
 		}
 		if t.State.Erasures.Done >= last {
 			return true, nil
 		}
-		progress, err := t.Erase(ctx, time.Now().Add(maxSlice))
+		progress, err := t.Erase(ctx, time.Now().Add(maxSlice), 0)
 		if progress.Obstacle != "" {
 			return false, fmt.Errorf("%w: the erasure is recorded but incomplete, because %s", exit.ErrPartly,
 				progress.Obstacle)
 		}
-		if progress.Completed > 0 {
+		if progress.AwaitsRead {
+			deps.Say("removed %s; the erasures stay pending until `sync` has read the topic to its end",
+				terminal.Count(progress.Rows, "row"))
+		} else if progress.Completed > 0 {
 			deps.Say("%s", DescribeCompletion(progress))
+		}
+		if progress.Set != nil {
 			for i, key := range req.Keys {
 				if progress.Set.IsUnmatched(key) {
 					deps.Say("warning: found no row of key %d of %d: compare it with the columns _key and _key_bytes",
@@ -54,7 +60,7 @@ func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) err
 				}
 			}
 		}
-		return false, err
+		return progress.AwaitsRead, err
 	}
 	for backoff := newBackoff(); ; {
 		isDone, err := step()

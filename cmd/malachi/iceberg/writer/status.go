@@ -11,7 +11,7 @@ type status struct {
 	// caughtUp is when the table last had all records of its topic, or when this process found it.
 	caughtUp time.Time
 	// erasingSince is the result of ledger.State.FindOldestErasure.
-	erasingSince time.Time
+	erasingSince               time.Time
 	hasFailed, hasUncheckedGap bool
 }
 

@@ -1,7 +1,6 @@
 package writer
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,6 +37,8 @@ type visits struct {
 	// groupCursor is the position that the group is known to have, if hasGroup.
 	groupCursor string
 	hasGroup    bool
+	// settled is how many erasures the table had before the last read that reached the end.
+	settled int64
 
 	maintainedAt     time.Time
 	maintainedCommit int64
@@ -49,7 +50,7 @@ type visits struct {
 }
 
 // visit does all that is due, and reports whether some of it is left. A failure of the cluster does
-// not keep the table from being erased and maintained.
+// not keep the table from being erased and maintained, but can keep an erasure pending.
 func (w *Writer) visit(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	defer e.table.Release()
 	if err := w.load(ctx, e); err != nil || !e.table.IsLoaded() {
@@ -63,7 +64,11 @@ func (w *Writer) visit(ctx context.Context, e *entry) (hasMore bool, _ error) {
 		}
 		e.hasMore = hasMore
 		isLeft, err := task(ctx, e)
-		hasMore, first = hasMore || isLeft, cmp.Or(first, err)
+		hasMore = hasMore || isLeft
+		// A missing topic must not hide why its erasures are incomplete.
+		if err != nil && (first == nil || errors.Is(first, storage.ErrTopicNotFound)) {
+			first = err
+		}
 	}
 	if hasMore && errors.Is(first, storage.ErrTopicNotFound) {
 		return true, nil // the error can end the run, so it waits for the table's erasures
@@ -145,7 +150,7 @@ func (w *Writer) observe(e *entry) {
 // follows the table's commit, which has recorded the markers before that position.
 func (w *Writer) moveGroup(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	cursor := e.table.State.Cursor
-	if (e.hasGroup && e.groupCursor == cursor) || e.isDeleted {
+	if (e.hasGroup && e.groupCursor == cursor) || e.isMissing {
 		return false, nil
 	}
 	group := GroupPrefix + e.tableID
@@ -164,7 +169,7 @@ func (w *Writer) erase(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	if !isDue && !isLast && !t.IsErasing() {
 		return false, nil
 	}
-	progress, err := t.Erase(ctx, time.Now().Add(maxSlice))
+	progress, err := t.Erase(ctx, time.Now().Add(maxSlice), e.settled)
 	switch {
 	case err != nil:
 		return false, err
