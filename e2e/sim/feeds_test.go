@@ -87,6 +87,7 @@ func fromPage(page *v1.FetchResponse) (seen []model.Seen) {
 		record := client.Record{
 			Key: m.GetKey().GetData(), Value: m.GetValue().GetData(), Tombstone: m.GetTombstone(), NullHeaders: true,
 			ID: m.GetId(), Time: m.GetTime().AsTime(), AppendTime: m.GetAppendTime().AsTime(),
+			EraseMarker: m.GetEraseMarker(),
 		}
 		for _, h := range m.GetHeaders() {
 			header := client.Header{Key: h.GetKey()}

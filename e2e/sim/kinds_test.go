@@ -182,11 +182,11 @@ var kinds = []kind{
 
 // omittedCalls gives the reason for each call that no step makes.
 var omittedCalls = map[string]string{
-	"Subscribe kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
+	"Subscribe Follow kafka/Fetch kafka/ListOffsets kafka/FindCoordinator kafka/OffsetFetch " +
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers kafka/ConsumerGroupDescribe " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
-	"CreateToken DeleteUser SetAccess": "the users of a run never change; see e2e/access",
+	"CreateToken RevokeSubject DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the users of a run never change; see scenarios",

@@ -113,6 +113,7 @@ func (r *run) readCopies(topic string) []model.Seen {
 	r.must(err)
 	for i, s := range read.Records {
 		s.Value, s.Stamp = model.ToText(reverse(model.ToBytes(s.Value)), s.Value == ""), model.Stamp{}
+		s.IsMarker = s.ID == 0 // a producer can copy a marker only as a plain tombstone
 		read.Records[i] = s
 	}
 	return read.Records

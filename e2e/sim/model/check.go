@@ -36,6 +36,9 @@ const (
 
 func (r Reader) isKafka() bool { return r == Kafka || r == KafkaGroup || r == KafkaFollower }
 
+// identifiesMarkers reports whether a reader can tell an erase marker from other tombstones.
+func (r Reader) identifiesMarkers() bool { return !r.isKafka() && r != Export }
+
 // isOfThePast reports whether a reader can show an earlier state of its topic.
 func (r Reader) isOfThePast() bool { return r == Follower || r == KafkaFollower || r == EarlierCopy }
 
@@ -46,7 +49,7 @@ type Seen struct {
 	Key, Value string
 	Time       time.Time
 	Headers    []Header
-	IsMarker   bool   // only from native readers
+	IsMarker   bool   // see Reader.identifiesMarkers
 	Codec      uint8  // of the Kafka batch, as in Record
 	Place      *Place // only from Kafka clients
 	Stamp             // only from the readers that return record IDs
@@ -293,7 +296,7 @@ func (t *Topic) identify(s Seen, reader Reader) (*Record, error) {
 	case i < 0:
 		return nil, Violate("unwritten", "the %s of %s returns record %d (%s=%.20q), which was not stored there",
 			reader, t.Name, s.ID, s.Key, s.Value)
-	case !reader.isKafka() && s.IsMarker != t.records[i].marker:
+	case reader.identifiesMarkers() && s.IsMarker != t.records[i].marker:
 		return nil, Violate("marker", "the %s of %s is wrong about whether record %d of key %s is an erase marker",
 			reader, t.Name, s.ID, s.Key)
 	case s.ID == 0:
