@@ -101,7 +101,7 @@ func TestKeysChangeOnReconnectionWithoutARepeatOrALoss(t *testing.T) {
 		l.write("a=1", "b=2", "c=3", "c=4")
 		cursor := ""
 		for i, step := range []struct{ keys, want string }{
-			{"ab", "12ab"}, {"bca", "BACabc"}, {"c", "Cc"}, {"ac", "CAac"},
+			{"ab", "12ab"}, {"bca", "BBAACabc"}, {"c", "CCc"}, {"ac", "CCAac"},
 		} {
 			req := followRequest(cursor, strings.Split(step.keys, "")...)
 			req.Last = 1
@@ -110,7 +110,7 @@ func TestKeysChangeOnReconnectionWithoutARepeatOrALoss(t *testing.T) {
 				l.write(key + "=" + key)
 			}
 			stop()
-			l.write("a=A", "b=B", "c=C")
+			l.write("a=A", "b=B", "c=C", "a=A", "b=B", "c=C") // more than a new key gets
 			sortText := func(text string) string { return strings.Join(slices.Sorted(strings.SplitSeq(text, "")), "") }
 			cursor = f.last.GetCursor()
 			if sortText(f.got) != sortText(step.want) {
@@ -265,7 +265,7 @@ func TestSearchOfAnAddedKeyHoldsUpNoOtherKey(t *testing.T) {
 		_ = s.followKeys(ctx, followRequest("", "b"), receive) // it ends after the first page
 		k.write("b", "1")
 		k.onlyAsks = k.findOwner("b")
-		req := followRequest(cursor, "a", "b")
+		req := followRequest(cursor, "b", "a") // the second key has the first turn
 		req.Last = 5
 		if err := s.followKeys(t.Context(), req, receive); got != "1" || !rpc.Retryable(err) {
 			t.Errorf("got %q and %v, want the old key's record and a retryable error", got, err)
