@@ -13,10 +13,10 @@ list_inputs() {
   chaos | chaos-long) files_with e2e/drill && broker ;;
   quickstarts) files_with sdk examples e2e/clients e2e/conformance docs/develop/{clients,state}.md && broker ;;
   deployments)
-    files_with deploy tools sdk cmd/demo e2e/{bench,stack} docs/{data/ingestion,reference/commands}.md &&
+    files_with deploy tools sdk cmd/{demo,malachi/iceberg} e2e/{bench,stack} docs/{data/ingestion,reference/commands}.md &&
       broker && sources -C e2e/bench -test ./...
     ;;
-  containers) files_with deploy tools e2e/containers docs/{start/install,kubernetes}.md && broker ;;
+  containers) files_with deploy tools e2e/containers cmd/malachi/iceberg docs/{start/install,kubernetes}.md && broker ;;
   sim) files_with e2e/sim | grep -vE '\.md$|^e2e/sim/(scale|scenarios)/' ;;
   *) files ;; # the stages of Go tests keep a result for each package or switch
   esac

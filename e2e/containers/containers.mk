@@ -26,7 +26,7 @@ container-images: $(IMAGES)/current $(IMAGES)/0.7.0 $(IMAGES)/tools.tar $(IMAGES
 # This file changes only when the image or the chart would.
 $(IMAGES)/current.inputs: build
 	@mkdir -p $(@D)
-	@find bin/malachi deploy/helm/malachi tools/release -type f | sort | xargs cksum >$@.new
+	@find bin/malachi $(ICEBERG) deploy/helm/malachi tools/release -type f | sort | xargs cksum >$@.new
 	@if cmp -s $@.new $@; then rm $@.new; else mv $@.new $@; fi
 
 # The renames keep an interrupted build from counting as complete.

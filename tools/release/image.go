@@ -54,6 +54,12 @@ func (r *release) image(t target) (v1.Image, error) {
 		}
 	}
 	image := empty.Image
+	var programs []item
+	for _, p := range r.programs(t) {
+		if p.binary != r.provider(t) {
+			programs = append(programs, item{name: "usr/bin/" + filepath.Base(p.binary), source: p.binary, mode: 0o755})
+		}
+	}
 	for _, items := range [][]item{{
 		{name: "data/", mode: 0o750, owner: imageUser},
 		{name: "tmp/", mode: 0o1777},
@@ -67,10 +73,7 @@ func (r *release) image(t target) (v1.Image, error) {
 		{name: "etc/ssl/certs/ca-certificates.crt", text: roots.String(), mode: 0o644},
 		{name: "usr/share/doc/malachi/copyright", source: filepath.Join(r.root, "LICENSE"), mode: 0o644},
 		{name: "usr/share/doc/malachi/THIRD-PARTY-LICENSES", source: r.licencesPath(), mode: 0o644},
-	}, {
-		{name: "usr/bin/malachi", source: r.binary(t), mode: 0o755},
-		{name: "usr/bin/malachi-iceberg", source: r.iceberg(t), mode: 0o755},
-	}} {
+	}, programs} {
 		var content bytes.Buffer
 		if err := writeTar(&content, items, r.made); err != nil {
 			return nil, err

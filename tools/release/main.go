@@ -192,6 +192,8 @@ func (r *release) provider(t target) string {
 	return path
 }
 
+const icebergDir = "cmd/malachi/iceberg"
+
 // iceberg returns the path of a target's malachi-iceberg.
 func (r *release) iceberg(t target) string { return r.binary(t) + "-iceberg" }
 
@@ -201,7 +203,11 @@ type program struct{ dir, binary string }
 // programs returns what to build for a target. Their directories are in different modules.
 func (r *release) programs(t target) (all []program) {
 	if t.hasBroker() {
-		all = append(all, program{"cmd/malachi", r.binary(t)}, program{"cmd/malachi/iceberg", r.iceberg(t)})
+		all = append(all, program{"cmd/malachi", r.binary(t)})
+		// The container tests also build the image of an earlier release, which lacks this program.
+		if _, err := os.Stat(filepath.Join(r.root, icebergDir)); !errors.Is(err, os.ErrNotExist) {
+			all = append(all, program{icebergDir, r.iceberg(t)})
+		}
 	}
 	if !r.imageAndChart {
 		all = append(all, program{"terraform/provider/cmd/" + providerName, r.provider(t)})

@@ -232,7 +232,7 @@ func checkArchive(t *testing.T, archive []byte) {
 	if want := ".terraform.d/plugins/registry.terraform.io/malachilog/malachi/"; !strings.Contains(installed, want) {
 		t.Errorf("the provider's install command printed %q, want a path with %s", installed, want)
 	}
-	if len(names) != 12 {
+	if len(names) != 13 {
 		t.Errorf("the archive has %v", names)
 	}
 }
@@ -257,7 +257,7 @@ func checkWindowsArchive(t *testing.T, archive []byte) {
 	}
 }
 
-// checkImage checks that the image is unprivileged and has only the binary and certificates.
+// checkImage checks that the image is unprivileged and has the programs and certificates.
 func checkImage(t *testing.T, path, version string) {
 	t.Helper()
 	image, err := tarball.ImageFromPath(path, nil)
@@ -279,6 +279,10 @@ func checkImage(t *testing.T, path, version string) {
 		"version").CombinedOutput()
 	if err != nil || !strings.HasPrefix(string(out), "malachi "+version) {
 		t.Errorf("got %v, want version %s: %s", err, version, out)
+	}
+	iceberg := filepath.Join(root, "usr/bin/malachi-iceberg")
+	if got := run(t, nil, iceberg, "--version"); !strings.Contains(got, version) {
+		t.Errorf("malachi-iceberg prints %q, want version %s", got, version)
 	}
 	if roots, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt")); err != nil ||
 		bytes.Count(roots, []byte("BEGIN CERTIFICATE")) < 50 {
