@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"strings"
 	"testing"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/malachilog/malachi/client"
@@ -116,7 +118,13 @@ func TestTransactionsTakeEffectOnceThroughFaults(t *testing.T) {
 		committed := 0
 		k := f.connectKafkaProducer(kgo.TransactionalID("kafka"), kgo.TransactionTimeout(time.Hour),
 			kgo.RetryTimeout(world.Patience), kgo.RequestRetries(1000))
+		// franz-go gives up on a transaction if the broker that it asks for the coordinator refuses
+		// the connection. The test then repeats the request after the faults.
+		var unconfirmed *kmsg.EndTxnRequest
 		w.start(func(rng *rand.Rand) bool {
+			if unconfirmed != nil {
+				return false
+			}
 			commit, value := rng.IntN(3) > 0, "aborted"
 			if commit {
 				value, committed = fmt.Sprint(committed), committed+1
@@ -126,7 +134,17 @@ func TestTransactionsTakeEffectOnceThroughFaults(t *testing.T) {
 				record := &kgo.Record{Topic: name, Key: []byte(keys[0]), Value: []byte(value)}
 				err = errors.Join(err, k.ProduceSync(f.ctx, record).FirstErr())
 			}
-			f.report(errors.Join(err, k.EndTransaction(f.ctx, kgo.TransactionEndTry(commit))))
+			f.report(err)
+			id, epoch, err := k.ProducerID(f.ctx)
+			f.report(err)
+			err = k.EndTransaction(f.ctx, kgo.TransactionEndTry(commit))
+			if _, unreachable := errors.AsType[*net.OpError](err); unreachable {
+				unconfirmed = &kmsg.EndTxnRequest{
+					TransactionalID: "kafka", ProducerID: id, ProducerEpoch: epoch, Commit: commit,
+				}
+				return false
+			}
+			f.report(err)
 			return true
 		})
 		for _, b := range f.Brokers() {
@@ -153,6 +171,15 @@ func TestTransactionsTakeEffectOnceThroughFaults(t *testing.T) {
 				f.setRanges(name, 1<<f.rng.IntN(3))
 			}
 		})
+		if unconfirmed != nil {
+			f.await("the transaction has ended", func() error {
+				res, err := unconfirmed.RequestWith(f.ctx, k)
+				if err != nil {
+					return err
+				}
+				return kerr.ErrorForCode(res.ErrorCode)
+			})
+		}
 		want := counts{keys[0]: committed}
 		for _, key := range keys[1:] {
 			want[key] = int(native.Sequence())
