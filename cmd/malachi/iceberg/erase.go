@@ -18,7 +18,8 @@ while sync does.
 
 sync repeats each erasure of a topic in its table. Use this command if the topic
 was deleted, or if a gap may have hidden an erasure. Without a key, it finishes
-the erasures that are pending.
+the erasures that are pending. An erasure in a topic with Kafka partitions also
+needs sync to read the topic to its end, unless you pass --topic-is-gone.
 
 Exit code 7 means that the erasure is recorded but incomplete.`
 
@@ -26,6 +27,7 @@ type eraseOptions struct {
 	destination
 	keys, encodedKeys []string
 	acceptGaps, yes   bool
+	isTopicGone       bool
 }
 
 func newErase(std terminal.Streams) *cobra.Command {
@@ -49,12 +51,13 @@ func newErase(std terminal.Streams) *cobra.Command {
 		false,
 		"declare that the gaps so far hide no erasure, which ends their alert",
 	)
+	fl.BoolVar(&o.isTopicGone, "topic-is-gone", false, "declare that the table will get no more records")
 	fl.BoolVarP(&o.yes, "yes", "y", false, "do not ask for confirmation")
 	return cmd
 }
 
 func (o *eraseOptions) parseRequest() (writer.Request, error) {
-	req := writer.Request{IsText: len(o.keys) > 0, AcceptsGaps: o.acceptGaps}
+	req := writer.Request{IsText: len(o.keys) > 0, AcceptsGaps: o.acceptGaps, IsTopicGone: o.isTopicGone}
 	if len(o.keys) > 0 && len(o.encodedKeys) > 0 {
 		return req, exit.Usage("--key and --key-base64 are mutually exclusive")
 	}

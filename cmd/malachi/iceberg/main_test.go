@@ -185,9 +185,9 @@ func TestSyncContinuesThroughSplitsAndRefusesAnotherTopic(t *testing.T) {
 	f.want(exit.Conflict, "an earlier topic with this name", "sync", "shop.orders", "--to", f.lake)
 }
 
-func TestErasureOutlivesItsTopic(t *testing.T) {
-	f := newFixture(t)
-	f.malachi("", "topic", "create", "people")
+// deleteWithPendingErasure leaves a table whose topic is gone, with a marker that still waits.
+func (f *fixture) deleteWithPendingErasure(t *testing.T, topicFlags ...string) {
+	f.malachi("", append([]string{"topic", "create", "people"}, topicFlags...)...)
 	f.malachi("secret", "produce", "people", "--key", "anna")
 	f.want(exit.OK, "added 1 row", "sync", "people", "--to", f.lake)
 	f.malachi("", "topic", "erase", "people", "--key", "anna", "--yes")
@@ -198,11 +198,24 @@ func TestErasureOutlivesItsTopic(t *testing.T) {
 	check(t, follower.Process.Kill())
 	_ = follower.Wait() // it was killed
 	f.malachi("", "topic", "delete", "people", "--yes")
+}
+
+func TestErasureOutlivesItsTopic(t *testing.T) {
+	f := newFixture(t)
+	f.deleteWithPendingErasure(t)
 	orphan := filepath.Join(f.lake, "people", "data", "orphan.parquet")
 	check(t, os.WriteFile(orphan, nil, 0o600))
 	f.want(exit.Partly, "orphan.parquet", "sync", "people", "--to", f.lake)
 	check(t, os.Remove(orphan))
 	f.want(exit.NotFound, "completed 1 erasure", "sync", "people", "--to", f.lake, "--follow")
+}
+
+func TestErasureWithPartitionsCompletesOnceItsTopicIsDeclaredGone(t *testing.T) {
+	f := newFixture(t)
+	f.deleteWithPendingErasure(t, "--kafka-partitions", "2")
+	f.want(exit.Partly, "--topic-is-gone", "sync", "people", "--to", f.lake)
+	f.want(exit.Partly, "--topic-is-gone", "erase", "people", "--to", f.lake)
+	f.want(exit.OK, "completed 1 erasure", "erase", "people", "--to", f.lake, "--topic-is-gone")
 }
 
 func TestGapFailsEachRunUntilItIsAccepted(t *testing.T) {

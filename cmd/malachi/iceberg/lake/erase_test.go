@@ -71,7 +71,8 @@ func TestErasureWaitsForOlderRecordsOfOtherPartitions(t *testing.T) {
 			w.add(client.Record{Key: []byte("anna"), Partition: other})
 			w.records[1].AppendTime = w.records[0].AppendTime.Add(-time.Second)
 			w.add(client.Record{Key: []byte("anna"), Partition: other})
-			if err := w.eraseByHand(writer.Request{}); err != nil || w.load().State.Erasures.Count != 1 {
+			err := w.eraseByHand(writer.Request{})
+			if !errors.Is(err, exit.ErrPartly) || w.load().State.Erasures.Count != 1 {
 				t.Errorf("got %v, want an erasure by hand to leave the marker pending", err)
 			}
 		}
@@ -80,6 +81,33 @@ func TestErasureWaitsForOlderRecordsOfOtherPartitions(t *testing.T) {
 		w.wantRows(tagValue(2), "_value")
 		w.wantGone(tagValue(1))
 	})
+}
+
+func TestErasureInADeletedTopicWithPartitionsWaitsForADecision(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	for name, decide := range map[string]func(*world) error{
+		"undelete": func(w *world) error {
+			w.isDeleted = false
+			return w.sync()
+		},
+		"gone": func(w *world) error { return w.eraseByHand(writer.Request{IsTopicGone: true}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T, w *world) {
+				w.write("bob")
+				w.add(client.Record{Key: []byte("anna"), Partition: new(int32(0)), Tombstone: true, EraseMarker: true})
+				w.afterCommit = func() {
+					w.add(client.Record{Key: []byte("anna"), Partition: new(int32(1))})
+					w.records[2].AppendTime = w.records[1].AppendTime.Add(-time.Second)
+					w.isDeleted = true
+				}
+				w.wantObstacle("--topic-is-gone")
+				check(t, decide(w))
+				w.wantRows("bob", "_key")
+				w.wantGone(tagValue(2), base64.StdEncoding.EncodeToString(ledger.DigestOf([]byte("anna"))))
+			})
+		})
+	}
 }
 
 func TestFollowerGathersMarkersAndReportsTheirCompletion(t *testing.T) {

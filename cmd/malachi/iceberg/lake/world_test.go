@@ -30,6 +30,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/formats"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -38,11 +39,12 @@ const topicName = "orders"
 
 // topic implements writer.Source. A cursor is the index of a record.
 type topic struct {
-	mu      sync.Mutex
-	records []client.Record
-	start   int // the records before it are trimmed
-	group   int
-	schemas []schema.Compiled // an ID is a position
+	mu        sync.Mutex
+	records   []client.Record
+	start     int // the records before it are trimmed
+	group     int
+	isDeleted bool
+	schemas   []schema.Compiled // an ID is a position
 	// afterCommit, if not nil, is called once, when the table's position is committed to its group.
 	afterCommit func()
 }
@@ -108,7 +110,7 @@ func (s *topic) MoveGroup(_ context.Context, _, _, cursor string) error {
 func (s *topic) Consume(_ string, cfg client.ConsumeConfig) (writer.Consumer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := &consumer{cfg: cfg, records: s.records, start: s.start, next: s.start}
+	c := &consumer{cfg: cfg, records: s.records, start: s.start, next: s.start, isDeleted: s.isDeleted}
 	if cfg.Until != (client.Start{}) {
 		c.records = nil
 	}
@@ -125,12 +127,17 @@ type consumer struct {
 	cfg         client.ConsumeConfig
 	records     []client.Record
 	start, next int
+	isDeleted   bool
 }
 
 func (c *consumer) Cursor() string { return strconv.Itoa(c.next) }
 
 func (c *consumer) Records(ctx context.Context) iter.Seq2[client.Record, error] {
 	return func(yield func(client.Record, error) bool) {
+		if c.isDeleted {
+			yield(client.Record{}, storage.ErrTopicNotFound)
+			return
+		}
 		if c.next < c.start {
 			c.cfg.OnGap(client.Gap{Offsets: int64(c.start - c.next)})
 			c.next = c.start

@@ -68,7 +68,7 @@ func (w *Writer) append(ctx context.Context, e *entry) (hasMore bool, _ error) {
 		}
 	}
 	e.isDeleted, e.isMissing = w.isTopicDeleted(e, r.err), errors.Is(r.err, storage.ErrTopicNotFound)
-	if r.err == nil || e.isMissing {
+	if r.err == nil { // a missing topic can return with unread records, by an undelete or a restore
 		e.settled = erasures
 	}
 	if r.err != nil && !e.isDeleted {

@@ -21,13 +21,15 @@ type Request struct {
 	IsText bool
 	// AcceptsGaps declares that no gap so far hides an erasure that is still needed.
 	AcceptsGaps bool
+	// IsTopicGone declares that the table will get no more records, so no erasure waits for them.
+	IsTopicGone bool
 }
 
 // EraseByHand records a request, and then removes the rows of all pending erasures. It needs no
 // broker, and can run beside a Writer, which then helps.
 func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) error {
 	var outages reminder
-	isRecorded, last := false, int64(0)
+	isRecorded, last, settled := false, int64(0), int64(0)
 	step := func() (isDone bool, _ error) {
 		if err := t.Load(ctx); err != nil {
 			return false, err
@@ -37,18 +39,17 @@ func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) err
 				return false, err
 			}
 			isRecorded, last = true, t.State.Erasures.Total()
+			if req.IsTopicGone {
+				settled = last
+			}
 		}
 		if t.State.Erasures.Done >= last {
 			return true, nil
 		}
-		progress, err := t.Erase(ctx, time.Now().Add(maxSlice), 0)
-		if progress.Obstacle != "" {
-			return false, fmt.Errorf("%w: the erasure is recorded but incomplete, because %s", exit.ErrPartly,
-				progress.Obstacle)
-		}
+		progress, err := t.Erase(ctx, time.Now().Add(maxSlice), settled)
 		if progress.AwaitsRead {
-			deps.Say("removed %s; the erasures stay pending until `sync` has read the topic to its end",
-				terminal.Count(progress.Rows, "row"))
+			deps.Say("removed %s", terminal.Count(progress.Rows, "row"))
+			progress.Obstacle = unreadRecords
 		} else if progress.Completed > 0 {
 			deps.Say("%s", DescribeCompletion(progress))
 		}
@@ -60,7 +61,11 @@ func EraseByHand(ctx context.Context, t *lake.Table, req Request, deps Deps) err
 				}
 			}
 		}
-		return progress.AwaitsRead, err
+		if progress.Obstacle != "" {
+			return false, fmt.Errorf("%w: the erasure is recorded but incomplete, because %s", exit.ErrPartly,
+				progress.Obstacle)
+		}
+		return false, err
 	}
 	for backoff := newBackoff(); ; {
 		isDone, err := step()

@@ -26,6 +26,10 @@ const (
 	obstacleDelay = 10 * time.Minute
 )
 
+// unreadRecords is the obstacle of an erasure that awaits a read which cannot be made now.
+const unreadRecords = "unread records of the topic can have its key: run `malachi-iceberg sync` or, if the topic " +
+	"will never return, `malachi-iceberg erase` with --topic-is-gone"
+
 // GroupPrefix starts the name of the consumer group that holds a table's position.
 const GroupPrefix = "iceberg-"
 
@@ -170,6 +174,9 @@ func (w *Writer) erase(ctx context.Context, e *entry) (hasMore bool, _ error) {
 		return false, nil
 	}
 	progress, err := t.Erase(ctx, time.Now().Add(maxSlice), e.settled)
+	if progress.AwaitsRead && e.isMissing {
+		progress.Obstacle = unreadRecords
+	}
 	switch {
 	case err != nil:
 		return false, err
