@@ -18,8 +18,8 @@ while sync does.
 
 sync repeats each erasure of a topic in its table. Use this command if the topic
 was deleted, or if a gap may have hidden an erasure. Without a key, it finishes
-the erasures that are pending. An erasure in a topic with Kafka partitions also
-needs sync to read the topic to its end, unless you pass --topic-is-gone.
+the erasures that are pending. An erase marker of a Kafka partition stays pending
+until sync has read the topic to its end, or until you pass --topic-is-gone.
 
 Exit code 7 means that the erasure is recorded but incomplete.`
 

@@ -70,6 +70,10 @@ type Progress struct {
 // IsErasing reports whether Erase has begun a pass, and should be called again.
 func (t *Table) IsErasing() bool { return t.pass != nil && !t.pass.isBlocked }
 
+// SuspendErasing follows a result with AwaitsRead if that read cannot be made. The next call of Erase
+// then includes the erasures that were requested since its pass began.
+func (t *Table) SuspendErasing() { t.pass.isBlocked = true }
+
 // Erase works on the pending erasures until about the deadline. It keeps no phase: each call looks
 // at the table as it is, and completes the erasures only if it finds none of their rows in any
 // snapshot, and has deleted all other files (INV-I2). settled is how many erasures the table had

@@ -176,6 +176,7 @@ func (w *Writer) erase(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	progress, err := t.Erase(ctx, time.Now().Add(maxSlice), e.settled)
 	if progress.AwaitsRead && e.isMissing {
 		progress.Obstacle = unreadRecords
+		t.SuspendErasing()
 	}
 	switch {
 	case err != nil:
