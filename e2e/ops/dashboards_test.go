@@ -72,7 +72,8 @@ func (s screen) lacks(title, pattern string) error {
 func (s screen) checkFilled() (err error) {
 	for title, legends := range s {
 		// The test runs neither a copier nor malachi-iceberg, which must not look like 0.
-		if title == "mirrors/Topics that are not copied" || strings.HasPrefix(title, "tables/") {
+		isOfTables := strings.HasPrefix(title, "tables/") && title != "tables/$cluster"
+		if title == "mirrors/Topics that are not copied" || isOfTables {
 			err = errors.Join(err, s.has(title, noData))
 			continue
 		}
