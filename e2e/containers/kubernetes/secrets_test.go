@@ -70,7 +70,8 @@ func rotateSecrets(s *shell) {
 		kubectl exec minio-0 -- mc admin user remove minio first-key
 		kubectl exec registry-0 -- malachi key revoke brokers $(cat registry/first.hash)`)
 	useCredentials(s, "second")
-	s.wantRefusal(signIn("first"), "error: 401")
+	// A broker remembers a verified certificate for up to a minute.
+	s.await("("+signIn("first")+") 2>&1 || true", "error: 401")
 	s.awaitHealth()
 	s.run(`helm uninstall registry`)
 }
