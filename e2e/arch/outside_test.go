@@ -51,6 +51,8 @@ var allowedOutside = map[string]string{
 	"services/cluster/membership/membership.go":         "net.DefaultResolver",
 	"services/api/rpc/peer.go":                          "http.Transport net.Dialer tls.Dialer",
 	"services/tier/buckets/buckets.go":                  "bucketurl.Open bucketurl.OpenExisting",
+	// A part of the bucket drivers, which are such a default.
+	"tiering/objectstore/transport.go": "net.Dialer",
 	// Such a default, and the operator's certificates and keys.
 	"services/host/transport/transport.go": "net.Dialer os.Stat",
 	"services/host/keyfile/keyfile.go":     "os.Open",

@@ -156,14 +156,8 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	if p == nil {
 		return s, nil
 	}
-	for f := range s.PairWith(p) {
+	for f := range s.CopyFrom(p) {
 		switch v := f.Setting.(type) {
-		case **bool:
-			*v = *f.Proto.(**bool)
-		case **string:
-			*v = *f.Proto.(**string)
-		case **uint64:
-			*v = *f.Proto.(**uint64)
 		case **int:
 			*v = convertInt[int32, int](*f.Proto.(**int32))
 		case **time.Duration:
@@ -201,14 +195,8 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 
 func settingsToProto(s root.Settings) *v1.PolicySettings {
 	p := &v1.PolicySettings{}
-	for f := range s.PairWith(p) {
+	for f := range s.CopyTo(p) {
 		switch v := f.Setting.(type) {
-		case **bool:
-			*f.Proto.(**bool) = *v
-		case **string:
-			*f.Proto.(**string) = *v
-		case **uint64:
-			*f.Proto.(**uint64) = *v
 		case **int:
 			*f.Proto.(**int32) = convertInt[int, int32](*v)
 		case **time.Duration:

@@ -355,14 +355,8 @@ func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
 		ImpliesMaxAge: c.Change.Implied[retainrules.ByAge], ImpliesMaxBytes: c.Change.Implied[retainrules.BySize],
 	}
-	for f := range c.Change.PairWith(p) {
+	for f := range c.Change.CopyTo(p) {
 		switch v := f.Setting.(type) {
-		case **bool:
-			*f.Proto.(**bool) = *v
-		case **string:
-			*f.Proto.(**string) = *v
-		case **uint64:
-			*f.Proto.(**uint64) = *v
 		case **int:
 			*f.Proto.(**uint32) = optionalUint32(*v)
 		case **time.Duration:
@@ -386,14 +380,8 @@ func (d *decoder) decodeUpdatePolicy(p *intrav1.UpdatePolicy) *UpdatePolicy {
 		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
 	}
 	c.Change.Implied = Implied{retainrules.ByAge: p.ImpliesMaxAge, retainrules.BySize: p.ImpliesMaxBytes}
-	for f := range c.Change.PairWith(p) {
+	for f := range c.Change.CopyFrom(p) {
 		switch v := f.Setting.(type) {
-		case **bool:
-			*v = *f.Proto.(**bool)
-		case **string:
-			*v = *f.Proto.(**string)
-		case **uint64:
-			*v = *f.Proto.(**uint64)
 		case **int:
 			*v = optionalInt(*f.Proto.(**uint32))
 		case **time.Duration:

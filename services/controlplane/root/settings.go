@@ -98,12 +98,25 @@ type Pair struct {
 	Setting, Proto any
 }
 
-// PairWith pairs each setting with the field of the same Go name in a generated message.
-func (s *Settings) PairWith(message any) iter.Seq[Pair] {
+// CopyFrom copies the fields of a generated message into the settings of the same Go name and type.
+// It yields the settings of other types, which the caller must convert.
+func (s *Settings) CopyFrom(message any) iter.Seq[Pair] {
+	return s.pairWith(message, func(setting, field reflect.Value) { setting.Set(field) })
+}
+
+// CopyTo is the reverse of CopyFrom.
+func (s *Settings) CopyTo(message any) iter.Seq[Pair] {
+	return s.pairWith(message, func(setting, field reflect.Value) { field.Set(setting) })
+}
+
+func (s *Settings) pairWith(message any, assign func(setting, field reflect.Value)) iter.Seq[Pair] {
 	return func(yield func(Pair) bool) {
 		fields := reflect.ValueOf(message).Elem()
 		for _, f := range settings {
-			if !yield(Pair{f.name, f.at(s), fields.FieldByName(f.field).Addr().Interface()}) {
+			setting, field := f.in(s), fields.FieldByName(f.field)
+			if setting.Type() == field.Type() {
+				assign(setting, field)
+			} else if !yield(Pair{f.name, f.at(s), field.Addr().Interface()}) {
 				return
 			}
 		}

@@ -75,11 +75,7 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 	if url == "" || s.topics.Paused() || s.buckets.ClaimLost(url) {
 		return nil
 	}
-	b, err := s.buckets.Get(ctx, url)
-	if err != nil {
-		return err
-	}
-	listed, err := manifest.ListNewest(ctx, b, s.buckets.Cluster, storage.TopicUID{}, 0)
+	b, listed, err := s.listManifests(ctx, url)
 	if err != nil {
 		return err
 	}
@@ -107,11 +103,7 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	if url == "" || s.buckets.ClaimLost(url) {
 		return nil
 	}
-	b, err := s.buckets.Get(ctx, url)
-	if err != nil {
-		return err
-	}
-	listed, err := manifest.ListNewest(ctx, b, s.buckets.Cluster, storage.TopicUID{}, 0)
+	b, listed, err := s.listManifests(ctx, url)
 	if err != nil {
 		return err
 	}
@@ -119,6 +111,16 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 		return err
 	}
 	return s.flushCluster(ctx, b, url)
+}
+
+// listManifests opens a bucket, and lists the newest manifest of each topic in it.
+func (s *Service) listManifests(ctx context.Context, url string) (*buckets.Bucket, []manifest.Ref, error) {
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return nil, nil, err
+	}
+	listed, err := manifest.ListNewest(ctx, b, s.buckets.Cluster, storage.TopicUID{}, 0)
+	return b, listed, err
 }
 
 // flushTopics replaces the listed manifests of topics that were deleted, or have left the bucket.

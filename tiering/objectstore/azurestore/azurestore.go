@@ -12,12 +12,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"net/url"
 	"regexp"
 	"strings"
-	"time"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
@@ -114,15 +112,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("%w: %w", objectstore.ErrInvalid, err)
 	}
-	tr := &http.Transport{
-		Proxy:       http.ProxyFromEnvironment,
-		DialContext: (&net.Dialer{Timeout: 5 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
-		// The caller's context sets the other deadlines.
-		TLSHandshakeTimeout: 10 * time.Second, ExpectContinueTimeout: time.Second,
-		MaxIdleConns: 256, MaxIdleConnsPerHost: 256, IdleConnTimeout: 60 * time.Second,
-		ReadBufferSize: 128 << 10, WriteBufferSize: 128 << 10,
-		DisableCompression: true, // objects must not be transformed
-	}
+	tr := objectstore.NewTransport()
 	client, err := newClient(cfg, deps, policy.ClientOptions{
 		Transport: transport{tr},
 		// A hidden retry of a conditional put would mistake its own blob for another writer's.

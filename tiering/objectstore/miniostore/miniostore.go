@@ -13,10 +13,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"strings"
-	"time"
 
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -71,15 +69,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 			return nil, fmt.Errorf("open bucket %s at %s: %w", cfg.Bucket, cfg.Endpoint, err)
 		}
 	}
-	tr := &http.Transport{
-		Proxy:       http.ProxyFromEnvironment,
-		DialContext: (&net.Dialer{Timeout: 5 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
-		// The rest has the deadlines of the caller's context.
-		TLSHandshakeTimeout: 10 * time.Second, ExpectContinueTimeout: time.Second,
-		MaxIdleConns: 256, MaxIdleConnsPerHost: 256, IdleConnTimeout: 60 * time.Second,
-		ReadBufferSize: 128 << 10, WriteBufferSize: 128 << 10,
-		DisableCompression: true, // objects must not be transformed
-	}
+	tr := objectstore.NewTransport()
 	core, err := minio.NewCore(cfg.Endpoint, &minio.Options{
 		Creds:        creds,
 		Secure:       !cfg.Plain,
