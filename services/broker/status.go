@@ -41,6 +41,7 @@ func (b *Broker) newStats() *stats.Service {
 	return stats.New(stats.Deps{
 		Self: b.self, ReadTopic: b.cp.ReadTopic, Segment: b.store.Info,
 		Others: b.listPeers, Offline: b.isAbsent, Peers: b.net.peers, KeyIndex: b.keyIndex,
+		CountFeeds: b.admission.CountFeeds,
 		CountSealed: func(_ context.Context, r *metadata.Range) uint64 {
 			return fetch.CountBacklog(r, r.Start, nil).Records
 		},

@@ -1889,8 +1889,10 @@ type GetClusterStatsResponse struct {
 	Fetched *Throughput `protobuf:"bytes,2,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	// IDs of the brokers that did not respond. The rates lack their traffic.
 	UnreachableBrokers []string `protobuf:"bytes,3,rep,name=unreachable_brokers,json=unreachableBrokers,proto3" json:"unreachable_brokers,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Number of open feeds on the brokers that responded. Unset if one of them is older than 0.8.0.
+	OpenFeeds     *uint64 `protobuf:"varint,4,opt,name=open_feeds,json=openFeeds,proto3,oneof" json:"open_feeds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetClusterStatsResponse) Reset() {
@@ -1942,6 +1944,13 @@ func (x *GetClusterStatsResponse) GetUnreachableBrokers() []string {
 		return x.UnreachableBrokers
 	}
 	return nil
+}
+
+func (x *GetClusterStatsResponse) GetOpenFeeds() uint64 {
+	if x != nil && x.OpenFeeds != nil {
+		return *x.OpenFeeds
+	}
+	return 0
 }
 
 // Rates, as a moving average over about ten seconds.
@@ -7835,11 +7844,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05range\x18\x02 \x01(\v2\x17.malachi.v1.RangeNumberR\x05range\x12\x14\n" +
 	"\x05share\x18\x03 \x01(\x01R\x05share\x122\n" +
 	"\bproduced\x18\x04 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\"\x18\n" +
-	"\x16GetClusterStatsRequest\"\xb0\x01\n" +
+	"\x16GetClusterStatsRequest\"\xe3\x01\n" +
 	"\x17GetClusterStatsResponse\x122\n" +
 	"\bproduced\x18\x01 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
 	"\afetched\x18\x02 \x01(\v2\x16.malachi.v1.ThroughputR\afetched\x12/\n" +
-	"\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers\"d\n" +
+	"\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers\x12\"\n" +
+	"\n" +
+	"open_feeds\x18\x04 \x01(\x04H\x00R\topenFeeds\x88\x01\x01B\r\n" +
+	"\v_open_feeds\"d\n" +
 	"\n" +
 	"Throughput\x12,\n" +
 	"\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n" +
@@ -8853,6 +8865,7 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[14].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}

@@ -131,7 +131,9 @@ type MeasureResponse struct {
 	// One per query, in order.
 	Topics []*TopicMeasure `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
 	// Of the topics of the queries, or of all topics for the zero UID. Unset before 0.8.0.
-	RangeRates    *RangeRates `protobuf:"bytes,2,opt,name=range_rates,json=rangeRates,proto3" json:"range_rates,omitempty"`
+	RangeRates *RangeRates `protobuf:"bytes,2,opt,name=range_rates,json=rangeRates,proto3" json:"range_rates,omitempty"`
+	// The feeds that the broker serves. Unset before 0.8.0.
+	OpenFeeds     *uint64 `protobuf:"varint,3,opt,name=open_feeds,json=openFeeds,proto3,oneof" json:"open_feeds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -178,6 +180,13 @@ func (x *MeasureResponse) GetRangeRates() *RangeRates {
 		return x.RangeRates
 	}
 	return nil
+}
+
+func (x *MeasureResponse) GetOpenFeeds() uint64 {
+	if x != nil && x.OpenFeeds != nil {
+		return *x.OpenFeeds
+	}
+	return 0
 }
 
 // The ranges to which the broker has recently appended as their primary.
@@ -419,11 +428,14 @@ const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\n" +
 	"TopicQuery\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x123\n" +
-	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"\x8e\x01\n" +
+	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"\xc1\x01\n" +
 	"\x0fMeasureResponse\x129\n" +
 	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\x12@\n" +
 	"\vrange_rates\x18\x02 \x01(\v2\x1f.malachi.internal.v1.RangeRatesR\n" +
-	"rangeRates\"D\n" +
+	"rangeRates\x12\"\n" +
+	"\n" +
+	"open_feeds\x18\x03 \x01(\x04H\x00R\topenFeeds\x88\x01\x01B\r\n" +
+	"\v_open_feeds\"D\n" +
 	"\n" +
 	"RangeRates\x126\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1e.malachi.internal.v1.RangeRateR\x06ranges\"p\n" +
@@ -493,6 +505,7 @@ func file_malachi_internal_v1_stats_proto_init() {
 		return
 	}
 	file_malachi_internal_v1_metadata_proto_init()
+	file_malachi_internal_v1_stats_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
