@@ -9,12 +9,12 @@ export default defineConfig({
   forbidOnly: !!process.env.CI,
   reporter: "list",
   use: {
-    viewport: { width: 1360, height: 860 },
+    viewport: { width: 1280, height: 860 },
     timezoneId: "UTC",
     actionTimeout: 120_000,
     launchOptions: {
       executablePath: process.env.CHROMIUM ?? execSync("command -v chromium").toString().trim(),
-      args: ["--disable-gpu", "--disable-quic", "--enable-precise-memory-info"],
+      args: ["--disable-gpu", "--disable-quic"],
     },
   },
 });

@@ -52,6 +52,9 @@ test("a mirror shows its lag and stops, and offers writes once it is promoted", 
 
   await page.getByRole("link", { name: "Records", exact: true }).click();
   await expect(page.getByText("This mirror has no records")).toBeVisible();
+  await page.getByRole("link", { name: "Settings" }).click();
+  await expect(ui.fact("Policy")).toBeVisible();
+  for (const action of refusedActions) await expect(ui.button(action)).toHaveCount(0);
   await expect(() => mirrors.promoteMirror(mirror)).toPass();
   for (const action of refusedActions) await expect(ui.button(action)).toBeVisible();
   await page.getByRole("link", { name: "Details" }).click();

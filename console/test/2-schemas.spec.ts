@@ -151,6 +151,7 @@ test("the forms encode JSON, and a topic can require it", async ({ ui, page, clu
   expect(await readAll(cluster, topic)).toEqual([order(0)]);
 
   const erased = page.waitForRequest(/EraseKey$/);
+  await ui.go(`/topics/${topic}/settings`);
   await ui.button("Erase key").click();
   await ui.dialog.getByLabel("Key", { exact: true }).fill('"o-0"');
   await ui.dialog.getByLabel("to confirm").fill(topic);
@@ -194,7 +195,7 @@ test("an erasure scans for rare encodings, covers older versions, and keeps othe
   const filler = Array.from({ length: 100 }, () => ({ value: "no key" }));
   const encoded = [encodeAvro(user, 1n), encodeAvro(cart, 1n)].map((key) => ({ key, value: "v" }));
   for (const records of [filler, encoded, filler]) await cluster.produce(topic, records);
-  await ui.open(`/topics/${topic}`);
+  await ui.open(`/topics/${topic}/settings`);
   await ui.button("Erase key").click();
   await ui.dialog.getByLabel("to confirm").fill(topic);
   const erase = async (key: string): Promise<void> => {
@@ -215,7 +216,7 @@ test("an erasure warns of a version that the key does not fit", async ({ ui, clu
   await cluster.addTopic(topic);
   await register(cluster, `${topic}-key`, '"long"');
   await register(cluster, `${topic}-key`, '["long","string"]');
-  await ui.open(`/topics/${topic}`);
+  await ui.open(`/topics/${topic}/settings`);
   await ui.button("Erase key").click();
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
@@ -235,7 +236,7 @@ test("an erasure keeps the schema's header, and does not move on to another type
     { key: encodeAvro(buyer, 1n), value: "", tombstone: true },
     ...[1n, 2n].map((n) => ({ key: encodeAvro(sale, n).subarray(5), value: "v", headers })),
   ]);
-  await ui.open(`/topics/${topic}`);
+  await ui.open(`/topics/${topic}/settings`);
   await ui.button("Erase key").click();
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":1}');

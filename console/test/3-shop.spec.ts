@@ -119,7 +119,7 @@ test("the overview shows a healthy cluster", async ({ ui, page, cluster }) => {
   await ui.open("/");
   await expect(page.getByRole("region", { name: "Health" }).getByRole("heading")).toHaveText("Healthy", repair);
   await expect(ui.rows("brokers")).toHaveText(
-    cluster.hosts.map((host) => new RegExp(`^${host}serving *eu-central-1.*free of`)),
+    cluster.hosts.map((host) => new RegExp(`^${host} [0-9a-f]{16}serving *eu-central-1.*free of`)),
   );
   await expect(ui.fact("Oldest data not in the bucket")).toHaveText(/\d (s|min)$/);
   await expect(page.getByRole("figure", { name: "Records per second" })).toHaveText(/Produced:?[1-9].*Fetched:?[1-9]/);

@@ -68,7 +68,7 @@ devTest("an open broker needs no sign-in, and the page follows failures and chan
   await button("Pause").click();
 
   // The topic is replaced between two of the page's requests.
-  await button("Erase key").click();
+  await button("Produce").click();
   await page.route(/DescribeTopic/, (route) => route.abort());
   await expect(page.getByText(/^Stale/)).toBeVisible();
   await admin.deleteTopic({ name: "first" });

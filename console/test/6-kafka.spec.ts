@@ -94,6 +94,34 @@ test("a partitioned topic shows its leaders, gains partitions, and has its setti
   await expect(ui.dialog.getByRole("alert")).toContainText("no.such.setting");
 });
 
+test("an elastic topic gets its own retention and key index", async ({ ui, broker: { client } }) => {
+  const admin = client.service(AdminService);
+  for (const name of ["shard-10", "shard-2"])
+    await expect(() => admin.createTopic({ name, ifNotExists: true })).toPass();
+  await ui.open("/topics");
+  await expect(ui.rows("topics").filter({ hasText: "shard-" })).toHaveText([/shard-2/, /shard-10/]);
+  await ui.go("/topics/shard-2/settings");
+  await ui.button("Change key.index").click();
+  await ui.dialog.getByLabel("Value").fill("true");
+  await ui.button("Save").click();
+  await ui.button("Change retention.ms").click();
+  await ui.dialog.getByLabel("Value").fill("7d");
+  await ui.confirm("shard-2", "Save");
+  const { topic } = await admin.describeTopic({ name: "shard-2" });
+  expect(topic?.overrides).toEqual({ "key.index": "true", "retention.ms": "604800000" });
+  await ui.inspect("topic-settings-elastic");
+
+  await ui.go("/");
+  await expect(ui.fact("Open feeds")).toHaveText(/^0/);
+  const stop = new AbortController();
+  await client
+    .feed("shard-2", { keys: ["a", "b"], signal: stop.signal })
+    .pages()
+    .next();
+  await expect(ui.fact("Open feeds")).toHaveText(/^1/);
+  stop.abort();
+});
+
 test("a Kafka group has one row and one page for all its topics", async ({ ui, page, broker: { client } }) => {
   const [admin, groups] = [client.service(AdminService), client.service(GroupService)];
   for (const [topic, count] of Object.entries({ orders: 2, refunds: 3 })) {
@@ -147,6 +175,18 @@ test("pinned JSON fields are columns, also after a reload", async ({ ui, page, b
   await ui.inspect("pinned-columns");
 });
 
+test("CloudEvents show their type and source until one chooses columns", async ({ ui, page, broker: { client } }) => {
+  await expect(() => client.service(AdminService).createTopic({ name: "hooks", ifNotExists: true })).toPass();
+  await new Producer(client, "hooks").send({ value: `{"specversion": "1.0", "source": "/shop", "type": "paid"}` });
+  await ui.open("/topics/hooks");
+  await expect(ui.records.locator(".pinned")).toHaveText(["paid", "/shop"]);
+  await ui.button("Columns").click();
+  for (const field of ["type", "source"]) await ui.dialog.getByLabel(field, { exact: true }).uncheck();
+  await page.reload();
+  await expect(ui.records).toHaveCount(1);
+  await expect(ui.records.locator(".pinned")).toHaveCount(0);
+});
+
 test("ACLs are listed, decide what the console offers, and are deleted", async ({ ui, page, broker }) => {
   const [admin, access] = [broker.client.service(AdminService), broker.client.service(AccessService)];
   await expect(() => admin.createTopic({ name: "shop.carts", kafkaPartitions: 1, ifNotExists: true })).toPass();
@@ -177,11 +217,11 @@ test("ACLs are listed, decide what the console offers, and are deleted", async (
 
   await ui.open("/access");
   await expect(ui.rows("acls")).toHaveText([
+    /User:\* DENY\s*DELETE/,
     /User:later no user yet/,
     /User:shop ALLOW\s*READ/,
     /ALLOW\s*DELETE/,
     /ALLOW\s*ALTER_CONFIGS/,
-    /User:\* DENY\s*DELETE/,
   ]);
   await expect(ui.rows("users").filter({ hasText: "shop" })).toContainText("3 Kafka ACLs");
   await ui.inspect("acls");

@@ -5,6 +5,20 @@ import { Cluster } from "./cluster";
 /** After a test has restarted a broker, the cluster is degraded for a minute even on an idle machine. */
 export const repair = { timeout: 300_000 };
 
+/** Runs in the page, and returns the tables and placeholders that do not fit. */
+function listCutOff(): string[] {
+  const tables = [...document.querySelectorAll(".scroll")].filter((e) => e.scrollWidth > e.clientWidth);
+  const canvas = document.createElement("canvas").getContext("2d");
+  const inputs = [...document.querySelectorAll("input")].filter((input) => {
+    if (!canvas || !input.placeholder || !input.checkVisibility()) return false;
+    const style = getComputedStyle(input);
+    canvas.font = style.font;
+    const room = input.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight);
+    return canvas.measureText(input.placeholder).width > room;
+  });
+  return [...tables.map((e) => e.ariaLabel ?? ""), ...inputs.map((input) => input.placeholder)];
+}
+
 export class Console {
   constructor(
     readonly page: Page,
@@ -82,6 +96,7 @@ export class Console {
       await expect
         .poll(() => page.evaluate(() => document.documentElement.scrollWidth), name)
         .toBeLessThanOrEqual(width);
+      if (variant === "light") expect(await page.evaluate(listCutOff), name).toEqual([]);
       const findings = await page.evaluate(async () => {
         const { violations } = await (window as unknown as { axe: typeof axe }).axe.run({
           preload: false,

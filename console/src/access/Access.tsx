@@ -5,9 +5,11 @@ import { Plus } from "lucide-react";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { access, listAll } from "../api/client";
+import { nameBrokers } from "../api/queries";
 import { formatBytes, formatCount, formatTime, plural, visible } from "../lib/format";
 import { useParam } from "../lib/location";
 import { InlineMarkdown } from "../overview/Runbook";
+import { healthQuery } from "../overview/Verdict";
 import { Dialog, DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Facts, Notice, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
@@ -16,6 +18,8 @@ import { AclList, Acls, aclsIn } from "./Acls";
 import { CreateKey, DeleteUser, EditUser, RevokeKey } from "./forms";
 import { GrantList } from "./grants";
 import { SignInForm } from "./SignIn";
+
+const brokerId = /\b[0-9a-f]{16}\b/g;
 
 const modes: Partial<Record<AccessMode, ReactNode>> = {
   [AccessMode.OPEN]: (
@@ -93,6 +97,7 @@ function Administration(): ReactNode {
     refetchInterval: 15_000,
   });
   const status = useQuery({ queryKey: ["access"], queryFn: ({ signal }) => access.getAccessStatus({}, { signal }) });
+  const nameBroker = nameBrokers(useQuery(healthQuery).data?.brokers);
   const [open, setOpen] = useState<Open>();
   const search = useParam("q").trim().toLowerCase();
   const button = (user: User, label: string, title: string, form: Open["form"]): ReactNode => (
@@ -118,7 +123,7 @@ function Administration(): ReactNode {
     <>
       {status.data?.warnings.map((text) => (
         <Notice key={text} tone="warn">
-          <InlineMarkdown text={visible(text.replace(/^./, (c) => c.toUpperCase()))} />
+          <InlineMarkdown text={visible(text.replace(brokerId, nameBroker).replace(/^./, (c) => c.toUpperCase()))} />
         </Notice>
       ))}
       <Card title="Users" actions={<SearchBox param="q" label="Search users" table="users" />}>
@@ -130,7 +135,7 @@ function Administration(): ReactNode {
               rowId={(u) => u.name}
               empty={<Empty title={all.length > 0 ? "No user matches" : "No users yet"} />}
               columns={[
-                { header: "Name", cell: (u) => <strong className="name">{u.name}</strong> },
+                { header: "Name", sort: (u) => u.name, cell: (u) => <strong className="name">{u.name}</strong> },
                 {
                   header: "Grants",
                   cell: (u) => (
@@ -183,7 +188,7 @@ function Administration(): ReactNode {
       </Card>
       <Acls users={users.data} />
       <Card title="Recent denials">
-        <Loaded query={status}>{(data) => <Denials status={data} />}</Loaded>
+        <Loaded query={status}>{(data) => <Denials status={data} nameBroker={nameBroker} />}</Loaded>
       </Card>
       {open && (
         <Dialog title={open.title} onClose={() => setOpen(undefined)}>
@@ -210,11 +215,14 @@ function describeLimits({ limits }: User): ReactNode {
   return all.filter(Boolean).join(", ") || "None";
 }
 
-function Denials({ status }: { status: GetAccessStatusResponse }): ReactNode {
+function Denials(props: { status: GetAccessStatusResponse; nameBroker: (id: string) => string }): ReactNode {
+  const { status } = props;
   return (
     <>
       {status.unreachableBrokers.length > 0 && (
-        <Notice tone="warn">Not included: {status.unreachableBrokers.join(", ")} did not respond.</Notice>
+        <Notice tone="warn">
+          Not included: {visible(status.unreachableBrokers.map(props.nameBroker).join(", "))} did not respond.
+        </Notice>
       )}
       <Table
         name="denials"

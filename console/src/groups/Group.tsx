@@ -3,7 +3,16 @@ import { type ReactNode, useState } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
 import { groups, slow } from "../api/client";
-import { formatAge, formatCount, formatRange, formatSlice, formatTime, plural, visibleName } from "../lib/format";
+import {
+  compareNaturally,
+  formatAge,
+  formatCount,
+  formatRange,
+  formatSlice,
+  formatTime,
+  plural,
+  visibleName,
+} from "../lib/format";
 import { navigate } from "../lib/location";
 import { allTopics, groupPath } from "../lib/paths";
 import { Runbook } from "../overview/Runbook";
@@ -27,34 +36,45 @@ export function Group({ topic, group }: { topic: string; group: string }): React
   const query = useGroup(topic, group, 3000);
   const described = dataOf(query);
   const name = visibleName(group);
-  const actions = described && caller.can("RESET_GROUP") && (
-    <>
-      <DialogButton label="Reset" title={`Reset ${name}`}>
-        <ResetGroup described={described} />
-      </DialogButton>
-      <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
-        <ActionForm
-          submit="Delete group"
-          confirm={name}
-          action={async () => {
-            await groups.deleteGroup({ topic, group }, slow);
-            navigate("/groups");
-          }}
-        >
-          <p>
-            This deletes the group's position. Stop its members first. The records are kept, and the broker logs the
-            command that undoes this.
-          </p>
-        </ActionForm>
-      </DialogButton>
-    </>
+  const canChange = described && caller.can("RESET_GROUP");
+  const reset = canChange && (
+    <DialogButton label="Reset" title={`Reset ${name}`}>
+      <ResetGroup described={described} />
+    </DialogButton>
   );
   return (
-    <Page title={name} parent={["Consumer groups", "/groups"]} actions={actions}>
+    <Page title={name} parent={["Consumer groups", "/groups"]} actions={reset}>
       <Loaded query={query}>
         {(g) => <Description key={`${topic}/${group}`} group={g} time={query.dataUpdatedAt} />}
       </Loaded>
+      {canChange && <DeleteGroup topic={topic} group={group} />}
     </Page>
+  );
+}
+
+function DeleteGroup({ topic, group }: { topic: string; group: string }): ReactNode {
+  const name = visibleName(group);
+  return (
+    <Card>
+      <div className="card-head">
+        <span>Delete this group, with its position.</span>
+        <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
+          <ActionForm
+            submit="Delete group"
+            confirm={name}
+            action={async () => {
+              await groups.deleteGroup({ topic, group }, slow);
+              navigate("/groups");
+            }}
+          >
+            <p>
+              This deletes the group's position. Stop its members first. The records are kept, and the broker logs the
+              command that undoes this.
+            </p>
+          </ActionForm>
+        </DialogButton>
+      </div>
+    </Card>
   );
 }
 
@@ -74,6 +94,7 @@ function NextRecords({ group: g }: { group: DescribeGroupResponse }): ReactNode 
   const caller = useCaller({ topic: g.topic });
   const stuck = new Set(g.members.filter(isStuck).map((m) => m.member));
   const waiting = g.positions.filter((p) => p.lag && (g.members.length === 0 || stuck.has(p.member)));
+  waiting.sort((a, b) => compareNaturally(placeOf(a), placeOf(b)));
   const [limit, setLimit] = useState(maxNextRecords);
   if (waiting.length === 0 || !caller.can("READ_RECORDS")) return null;
   return (
@@ -108,9 +129,8 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
   const laterLag = laterLagOf(g);
   const stuck = g.members.filter(isStuck).length;
   const nameOf = (id: string): string => visibleName(g.members.find((m) => m.member === id)?.name || id);
-  const rangesOf = (m: GroupMemberInfo): string[] => [
-    ...new Set(g.positions.filter((p) => p.member === m.member).map(placeOf)),
-  ];
+  const rangesOf = (m: GroupMemberInfo): string[] =>
+    [...new Set(g.positions.filter((p) => p.member === m.member).map(placeOf))].toSorted(compareNaturally);
   return (
     <>
       {stuck > 0 && (
@@ -181,7 +201,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
           rows={g.positions}
           rowId={(p) => `${p.range} ${p.slice?.depth ?? 0} ${p.slice?.prefix ?? 0}`}
           columns={[
-            { header: g.kafka ? "Partition" : "Range", cell: placeOf },
+            { header: g.kafka ? "Partition" : "Range", sort: placeOf, cell: placeOf },
             ...(g.kafka ? [] : [{ header: "Keyspace", cell: (p: GroupPositionInfo) => formatSlice(p.slice) }]),
             {
               header: "Owner",

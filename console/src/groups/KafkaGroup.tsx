@@ -63,10 +63,14 @@ interface Member {
   assigned: string[];
 }
 
+function sortPositions({ positions }: DescribeGroupResponse): DescribeGroupResponse["positions"] {
+  return positions.toSorted((a, b) => (a.kafkaPartition ?? 0) - (b.kafkaPartition ?? 0));
+}
+
 function listMembers(topics: DescribeGroupResponse[]): Member[] {
   const byId = new Map<string, Member>();
   for (const g of topics) {
-    const positions = Map.groupBy(g.positions, (p) => p.member);
+    const positions = Map.groupBy(sortPositions(g), (p) => p.member);
     for (const info of g.members) {
       const member = byId.get(info.member) ?? { info, assigned: [] };
       if (info.stalledMs > member.info.stalledMs) member.info = info;
@@ -83,7 +87,7 @@ function Description({ group, topics }: { group: string; topics: DescribeGroupRe
   const stuck = members.filter((m) => isStuck(m.info)).length;
   const expired = topics.reduce((sum, g) => sum + g.expired, 0n);
   const names = new Map(members.map(({ info }) => [info.member, visibleName(info.name || info.member)]));
-  const positions = topics.flatMap(({ topic, positions }) => positions.map((position) => ({ topic, ...position })));
+  const positions = topics.flatMap((g) => sortPositions(g).map((position) => ({ topic: g.topic, ...position })));
   return (
     <>
       {stuck > 0 && (
@@ -178,7 +182,7 @@ function Description({ group, topics }: { group: string; topics: DescribeGroupRe
           empty={<Empty title="No partition has a committed offset" />}
           columns={[
             { header: "Topic", sort: (p) => p.topic, cell: (p) => p.topic },
-            { header: "Partition", cell: (p) => p.kafkaPartition },
+            { header: "Partition", sort: (p) => p.kafkaPartition, cell: (p) => p.kafkaPartition },
             { header: "Owner", sort: (p) => p.member, cell: (p) => names.get(p.member) ?? "none" },
             { header: "Committed offset", numeric: true, cell: (p) => formatCount(p.kafkaOffset ?? p.offset) },
             {

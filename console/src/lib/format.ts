@@ -76,3 +76,6 @@ export function visibleName(name: string): string {
 export function formatRange(range: { seq: number; kafkaPartition?: number } | undefined): string {
   return range?.kafkaPartition === undefined ? `range ${range?.seq ?? 0}` : `partition ${range.kafkaPartition}`;
 }
+
+/** Compares texts as people do, so that "worker-2" comes before "worker-10". */
+export const compareNaturally: (a: string, b: string) => number = new Intl.Collator("en", { numeric: true }).compare;

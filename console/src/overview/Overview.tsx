@@ -1,6 +1,6 @@
 import { durationMs } from "@bufbuild/protobuf/wkt";
 import type { Broker, GetClusterStatusResponse } from "@malachilog/client/v1/admin_pb";
-import type { GetTieringStatusResponse } from "@malachilog/client/v1/tiering_pb";
+import { type GetTieringStatusResponse, UsersBackupStatus_State } from "@malachilog/client/v1/tiering_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { useCaller } from "../api/caller";
@@ -9,14 +9,14 @@ import { nameBrokers, topicsQuery } from "../api/queries";
 import { formatAge, formatBytes, formatCount, plural, visible } from "../lib/format";
 import { FirstRecord } from "../topics/FirstRecord";
 import { HotRanges } from "../topics/HotRange";
-import { Badge, Card, Known, Page, Stat, Stats } from "../ui/elements";
+import { Badge, Card, Known, Notice, Page, Stat, Stats } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { BrokerAction } from "./BrokerAction";
 import { Backlogs, ClientStats, Refusals } from "./Clients";
 import "./overview.css";
 import { describeTolerated } from "./redundancy";
-import { Throughput } from "./Throughput";
+import { OpenFeeds, Throughput } from "./Throughput";
 import { healthQuery, Verdict } from "./Verdict";
 
 export function Overview(): ReactNode {
@@ -28,7 +28,10 @@ export function Overview(): ReactNode {
     <Page title="Overview">
       <Verdict query={cluster} />
       <Stats>
-        <Stat label="Brokers online" note={status && `version ${status.version}, feature level ${status.level}`}>
+        <Stat
+          label="Brokers online"
+          note={status && `version ${status.version.replace(/\+.*/, "")}, feature level ${status.level}`}
+        >
           <Known
             value={status?.brokers}
             loading={cluster.isPending}
@@ -43,8 +46,10 @@ export function Overview(): ReactNode {
           />
         </Stat>
         <ClientStats health={status?.health} loading={cluster.isPending} />
+        <OpenFeeds />
         <BucketStat tiering={tiering.isError ? undefined : tiering.data} loading={tiering.isPending} />
       </Stats>
+      {tiering.isSuccess && <BackupNotices tiering={tiering.data} />}
       {topics.data?.length === 0 && (
         <Card>
           <FirstRecord />
@@ -97,6 +102,27 @@ function BucketStat({
   );
 }
 
+function BackupNotices({ tiering }: { tiering: GetTieringStatusResponse }): ReactNode {
+  const { MISSING, OLD } = UsersBackupStatus_State;
+  const users = tiering.usersBackup?.state;
+  return (
+    <>
+      {tiering.adoptingTopics > 0n && (
+        <Notice>
+          The cluster is copying {formatBytes(tiering.foreignBytes)} of{" "}
+          {plural(tiering.adoptingTopics, "restored topic")}. Keep the source of the restore until that has finished.
+        </Notice>
+      )}
+      {(users === MISSING || users === OLD) && (
+        <Notice tone="warn">
+          The backup of the users {users === OLD ? "lacks their last changes" : "is missing"}. If this lasts, run{" "}
+          <code>malachi tiering status</code>.
+        </Notice>
+      )}
+    </>
+  );
+}
+
 function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterStatusResponse }): ReactNode {
   if (!redundancy) return null; // an older version
   const parts = [describeTolerated("broker", redundancy.brokers, nameBrokers(brokers))];
@@ -109,18 +135,22 @@ function Brokers({ cluster }: { cluster: GetClusterStatusResponse }): ReactNode 
   const name = nameBrokers(cluster.brokers);
   const action = { header: "Action", cell: (b: Broker) => <BrokerAction broker={b} name={visible(name(b.id))} /> };
   const actions = useCaller().can("OPERATE_CLUSTER") ? [action] : [];
+  const describeName = (b: Broker): ReactNode => (
+    <>
+      <strong className="name">{visible(name(b.id))}</strong> <small className="mono">{b.id}</small>
+    </>
+  );
   return (
     <Table
       name="brokers"
-      rows={cluster.brokers.toSorted((a, b) => name(a.id).localeCompare(name(b.id), "en", { numeric: true }))}
+      rows={cluster.brokers}
       rowId={(b) => b.id}
       columns={[
-        { header: "Name", cell: (b) => <strong>{visible(name(b.id))}</strong> },
+        { header: "Name", sort: (b) => name(b.id), cell: describeName },
         { header: "State", cell: (b) => <BrokerState broker={b} /> },
         { header: "Zone", cell: (b) => visible(b.attributes.zone ?? "none") },
         { header: "Disk", cell: (b) => <Known value={b.diskTotalBytes > 0 ? b : undefined} format={formatDisk} /> },
         { header: "Version", cell: (b) => <Known value={b.version || undefined} format={visible} /> },
-        { header: "ID", cell: (b) => <span className="mono muted">{b.id}</span> },
         ...actions,
       ]}
     />

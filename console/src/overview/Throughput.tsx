@@ -1,10 +1,10 @@
 import type { GetClusterStatsResponse } from "@malachilog/client/v1/admin_pb";
-import { useQuery } from "@tanstack/react-query";
+import { queryOptions, useQuery } from "@tanstack/react-query";
 import { type ReactNode, useMemo } from "react";
 import { admin } from "../api/client";
-import { formatBytes, formatRate, plural } from "../lib/format";
+import { formatBytes, formatCount, formatRate, plural } from "../lib/format";
 import { Chart } from "../ui/Chart";
-import { Badge, Card } from "../ui/elements";
+import { Badge, Card, Known, Stat } from "../ui/elements";
 
 interface Sample {
   at: number;
@@ -27,13 +27,26 @@ async function sample(): Promise<Sample[]> {
   return (history = [...history, ...gap, { at, stats }].filter((s) => s.at > at - keepSeconds && s.at <= at));
 }
 
+const samplesQuery = queryOptions({
+  queryKey: ["throughput"],
+  queryFn: sample,
+  refetchInterval: intervalSeconds * 1000,
+  refetchIntervalInBackground: true,
+});
+
+export function OpenFeeds(): ReactNode {
+  const { data, isPending } = useQuery({ ...samplesQuery, refetchInterval: false }); // Throughput polls
+  const stats = data?.at(-1)?.stats;
+  const silent = stats?.unreachableBrokers.length;
+  return (
+    <Stat label="Open feeds" note={silent ? `without ${plural(silent, "broker")}` : "that follow keys"}>
+      <Known value={stats?.openFeeds} loading={isPending} format={formatCount} />
+    </Stat>
+  );
+}
+
 export function Throughput(): ReactNode {
-  const { data } = useQuery({
-    queryKey: ["throughput"],
-    queryFn: sample,
-    refetchInterval: intervalSeconds * 1000,
-    refetchIntervalInBackground: true,
-  });
+  const { data } = useQuery(samplesQuery);
   return (
     <div className="columns">
       <Rates title="Records" samples={data} field="recordsPerSecond" format={formatRecordRate} />

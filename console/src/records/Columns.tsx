@@ -1,5 +1,5 @@
 // JSON fields as columns of the record list. The browser remembers them for each topic.
-import { type ReactNode, useState } from "react";
+import { type ReactNode, useMemo, useState } from "react";
 import { visible } from "../lib/format";
 import { Checkbox } from "../ui/elements";
 import type { Row } from "./feed";
@@ -10,20 +10,30 @@ const [maxPinned, maxOffered, sampledRows] = [4, 200, 50];
 
 type Pinned = readonly string[];
 
-function loadPinned(item: string): Pinned {
+/** The values of CloudEvents all start alike, so these fields tell their rows apart. */
+const cloudEventFields: Pinned = ["type", "source"];
+
+/** Returns undefined if the user has never chosen. */
+function loadPinned(item: string): Pinned | undefined {
   const text = localStorage.getItem(item) ?? undefined;
   const stored: unknown = isJson(text) && JSON.parse(text);
-  return Array.isArray(stored) ? stored.slice(0, maxPinned).map(String) : [];
+  return Array.isArray(stored) ? stored.slice(0, maxPinned).map(String) : undefined;
 }
 
-export function usePinnedFields(topic: string): [Pinned, (next: Pinned) => void] {
+function suggestPinned(row: Row | undefined): Pinned {
+  return row && listFields(row.value).has("specversion") ? cloudEventFields : [];
+}
+
+export function usePinnedFields(topic: string, rows: readonly Row[]): [Pinned, (next: Pinned) => void] {
   const item = `malachi.columns.${topic}`;
   const [pinned, setPinned] = useState(() => loadPinned(item));
+  const [first] = rows;
+  const suggested = useMemo(() => suggestPinned(first), [first]);
   const change = (next: Pinned): void => {
     setPinned(next);
     localStorage.setItem(item, JSON.stringify(next));
   };
-  return [pinned, change];
+  return [pinned ?? suggested, change];
 }
 
 export function ChooseColumns(props: {

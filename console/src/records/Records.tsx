@@ -68,13 +68,20 @@ function useFeed(query: Query, live: boolean): { state: FeedState; feed: Feed | 
   return { state, feed, reload: () => setReloads((n) => n + 1) };
 }
 
-export function Records({ topic, isMirror }: { topic: string; isMirror: boolean }): ReactNode {
+export function Records(props: {
+  topic: string;
+  isMirror: boolean;
+  /** Is offered while the list is filtered by a key. */
+  keyAction: ReactNode;
+}): ReactNode {
+  const { topic, isMirror } = props;
+  const hasKeyFilter = useParam("key") !== "";
   const query = useUrlQuery(topic);
   const { forwards, position, search } = query;
   const [live, selected] = [useParam("live") !== "" && !forwards, useParam("record")];
   const { state, feed, reload } = useFeed(query, live);
   const { rows, loading } = state;
-  const [pinned, setPinned] = usePinnedFields(topic);
+  const [pinned, setPinned] = usePinnedFields(topic, rows);
   const isTopicEmpty = state.complete && rows.length + state.droppedOlder === 0 && !search && !query.time && !position;
   useEffect(() => {
     if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
@@ -100,7 +107,11 @@ export function Records({ topic, isMirror }: { topic: string; isMirror: boolean 
         live={live}
         onReload={reload}
         onDownload={rows.length > 0 && !save.isPending ? () => save.mutate() : undefined}
-      />
+      >
+        <DialogButton label="Columns" title="Show JSON fields as columns">
+          <ChooseColumns rows={rows} pinned={pinned} onChange={setPinned} />
+        </DialogButton>
+      </Toolbar>
       {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
       {save.error && <Failure error={save.error} onRetry={() => save.mutate()} />}
       {state.keyWarning && <Notice tone="warn">{state.keyWarning}</Notice>}
@@ -125,9 +136,7 @@ export function Records({ topic, isMirror }: { topic: string; isMirror: boolean 
           {search && describeProgress(query, state)}
         </span>
         <div className="row">
-          <DialogButton label="Columns" title="Show JSON fields as columns">
-            <ChooseColumns rows={rows} pinned={pinned} onChange={setPinned} />
-          </DialogButton>
+          {hasKeyFilter && props.keyAction}
           <button onClick={() => setParams({ by: query.byTimestamp ? "" : "timestamp" })}>
             Use {query.byTimestamp ? "append times" : "timestamps"}
           </button>

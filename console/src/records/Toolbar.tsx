@@ -18,6 +18,8 @@ export function Toolbar(props: {
   live: boolean;
   onReload: () => void;
   onDownload: (() => void) | undefined;
+  /** Further buttons. */
+  children: ReactNode;
 }): ReactNode {
   const { live, query } = props;
   const [typed, setTyped] = useState<string>();
@@ -65,6 +67,7 @@ export function Toolbar(props: {
           >
             {live ? <Pause /> : <Play />} {live ? "Pause" : "Live tail"}
           </button>
+          {props.children}
           <button className="icon" aria-label="Reload" title="Reload" onClick={props.onReload}>
             <RefreshCw />
           </button>

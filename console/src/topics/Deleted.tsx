@@ -10,12 +10,14 @@ import { Card, Notice, TextField } from "../ui/elements";
 import { type Column, Table } from "../ui/Table";
 
 const columns: Column<DeletedTopic>[] = [
-  { header: "Name", cell: (t) => t.name },
-  { header: "Deleted", cell: (t) => t.deleteTime && formatTime(t.deleteTime) },
+  { header: "Name", cell: (t) => t.name, sort: (t) => t.name },
+  { header: "Deleted", cell: (t) => t.deleteTime && formatTime(t.deleteTime), sort: (t) => t.deleteTime?.seconds },
   { header: "Undelete until", cell: (t) => t.undeleteDeadline && formatTime(t.undeleteDeadline) },
   { header: "Undeleted as", cell: (t) => t.undeletedAs },
-  { header: "Draining until", cell: (t) => t.drainDeadline && formatTime(t.drainDeadline) },
-  { header: "Drain", cell: (t) => (t.drainAbandoned ? "abandoned" : t.drainDeadline && "running") },
+  {
+    header: "Final upload",
+    cell: (t) => (t.drainAbandoned ? "abandoned" : t.drainDeadline && `running, until ${formatTime(t.drainDeadline)}`),
+  },
 ];
 
 const adminColumns: Column<DeletedTopic>[] = [

@@ -27,9 +27,10 @@ export function HotRangeNotice({ hot }: { hot: HotRange | undefined }): ReactNod
 export function rateColumn<T>(
   stats: TopicStats | undefined,
   isOf: (row: T, range: { seq: number; kafkaPartition?: number }) => boolean,
+  isSealed: (row: T) => boolean = () => false,
 ): Column<T> {
   const rate = (row: T): number | undefined =>
-    stats?.ranges.find((r) => r.range && isOf(row, r.range))?.produced?.recordsPerSecond;
+    isSealed(row) ? 0 : stats?.ranges.find((r) => r.range && isOf(row, r.range))?.produced?.recordsPerSecond;
   const isHot = (row: T): boolean => Boolean(stats?.hotRange?.range && isOf(row, stats.hotRange.range));
   return {
     header: "Produced/s",

@@ -4,11 +4,13 @@ import { Link } from "wouter";
 import { useCaller } from "../api/caller";
 import { formatTime, visible } from "../lib/format";
 import { Warnings } from "../policies/ReviewChange";
+import { EraseKey } from "../records/EraseKey";
 import { DialogButton } from "../ui/Dialog";
 import { Card, Facts, Notice } from "../ui/elements";
 import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic } from "./forms";
-import { KafkaSettings } from "./KafkaSettings";
-import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
+import { isMirror } from "./Mirror";
+import { Overrides } from "./Overrides";
+import { ValidateTopic, Validation } from "./Validation";
 
 export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
   if (topic.heldUntilConfirmed) {
@@ -29,6 +31,18 @@ export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
   );
 }
 
+export function canErase(caller: ReturnType<typeof useCaller>, topic: Topic): boolean {
+  return caller.can("MANAGE_TOPIC") && !topic.deletionProtection && !isMirror(topic);
+}
+
+export function EraseKeyButton({ topic }: { topic: Topic }): ReactNode {
+  return (
+    <DialogButton label="Erase key" title={`Erase a key in ${topic.name}`} kind="danger">
+      <EraseKey topic={topic} />
+    </DialogButton>
+  );
+}
+
 export function Settings({ described }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller({ topic: described.topic?.name });
   const { topic } = described;
@@ -43,7 +57,15 @@ export function Settings({ described }: { described: DescribeTopicResponse }): R
       <HoldNotice topic={topic} />
       <Warnings texts={topic.warnings} />
       <GeneralSettings topic={topic} />
-      {topic.kafkaPartitions > 0 && <KafkaSettings described={described} />}
+      <Overrides described={described} />
+      {canErase(caller, topic) && (
+        <Card>
+          <div className="card-head">
+            <span>Remove every record of one key permanently.</span>
+            <EraseKeyButton topic={topic} />
+          </div>
+        </Card>
+      )}
       {caller.can("DELETE_TOPIC") && !topic.deletionProtection && (
         <Card>
           <div className="card-head">
@@ -92,10 +114,6 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
       <Facts
         rows={[
           changeable("Policy", policy, <BindTopic topic={topic} />),
-          ...Object.entries(topic.overrides)
-            .filter(([name]) => !topic.kafkaPartitions && !isValidationOverride(name)) // or KafkaSettings has them
-            .toSorted()
-            .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
           ["Keeps", topic.keeps || undefined],
           changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
           changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),

@@ -8,7 +8,6 @@ import { GroupList } from "../groups/Groups";
 import { formatBytes, formatCount, formatRate, formatSlice, formatTime, visible } from "../lib/format";
 import { StorageMap } from "../map/StorageMap";
 import { Warnings } from "../policies/ReviewChange";
-import { EraseKey } from "../records/EraseKey";
 import { Produce } from "../records/Produce";
 import { Records } from "../records/Records";
 import { DialogButton } from "../ui/Dialog";
@@ -20,7 +19,7 @@ import { ResizeTopic } from "./forms";
 import { HotRangeNotice, rateColumn } from "./HotRange";
 import { isMirror, Mirror, MirrorNotice } from "./Mirror";
 import { AddPartitions, Partitions } from "./Partitions";
-import { HoldNotice, Settings } from "./Settings";
+import { canErase, EraseKeyButton, HoldNotice, Settings } from "./Settings";
 import { useStatsOf, useTopicStats } from "./stats";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
@@ -39,7 +38,13 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       id: "records",
       label: "Records",
       allowed: caller.can("READ_RECORDS"),
-      view: () => <Records topic={name} isMirror={isReadOnly} />,
+      view: () => (
+        <Records
+          topic={name}
+          isMirror={isReadOnly}
+          keyAction={topic && canErase(caller, topic) && <EraseKeyButton topic={topic} />}
+        />
+      ),
     },
     {
       id: "partitions",
@@ -69,11 +74,6 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       {caller.can("ADD_PARTITIONS") && isPartitioned && !isReadOnly && (
         <DialogButton label="Add partitions" title={`Add partitions to ${name}`}>
           <AddPartitions topic={topic} />
-        </DialogButton>
-      )}
-      {caller.can("MANAGE_TOPIC") && !topic.deletionProtection && !isReadOnly && (
-        <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
-          <EraseKey topic={topic} />
         </DialogButton>
       )}
       {caller.can("WRITE_RECORDS") && !isReadOnly && (
@@ -197,7 +197,11 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
                   </Badge>
                 ),
             },
-            rateColumn<Range>(stats, (r, { seq }) => r.state === Range_State.ACTIVE && r.seq === seq),
+            rateColumn<Range>(
+              stats,
+              (r, { seq }) => r.state === Range_State.ACTIVE && r.seq === seq,
+              (r) => r.state !== Range_State.ACTIVE,
+            ),
             { header: "Start offset", numeric: true, cell: (r) => formatCount(r.start) },
             { header: "End offset", numeric: true, cell: (r) => <Known value={r.committedEnd} format={formatCount} /> },
             { header: "Segments", numeric: true, sort: (r) => r.segments, cell: (r) => formatCount(r.segments) },

@@ -1,21 +1,30 @@
 import { createSortedRowModel, rowSortingFeature, type RowData, tableFeatures, useTable } from "@tanstack/react-table";
 import { ArrowDown, ArrowUp, ChevronLeft, ChevronRight, Search } from "lucide-react";
 import { type ReactNode, useEffect, useMemo } from "react";
-import { formatCount } from "../lib/format";
+import { compareNaturally, formatCount } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
+
+type SortKey = string | number | bigint;
 
 export interface Column<Row> {
   header: string;
   cell: (row: Row) => ReactNode;
   /** Makes the column sortable. Unknown values come last. */
-  sort?: (row: Row) => string | number | bigint | undefined;
+  sort?: (row: Row) => SortKey | undefined;
   numeric?: boolean;
 }
 
 const features = tableFeatures({ rowSortingFeature, sortedRowModel: createSortedRowModel() });
 const pageSize = 50;
 
-/** A sortable, paginated table. Its order and page are the URL parameters `NAME.sort` and `NAME.page`. */
+function compareKeys(a: SortKey, b: SortKey): number {
+  return typeof a === "string" && typeof b === "string" ? compareNaturally(a, b) : Number(a > b) - Number(a < b);
+}
+
+/**
+ * A sortable, paginated table. Its order and page are the URL parameters `NAME.sort` and `NAME.page`.
+ * The first column gives the initial order, if it is sortable.
+ */
 export function Table<Row extends RowData>(props: {
   name: string;
   rows: readonly Row[];
@@ -26,7 +35,7 @@ export function Table<Row extends RowData>(props: {
   empty?: ReactNode;
 }): ReactNode {
   const { name, columns, onShow } = props;
-  const sort = useParam(`${name}.sort`);
+  const sort = useParam(`${name}.sort`) || (columns[0]?.sort ? columns[0].header : "");
   const [sortedBy, desc] = [sort.replace(/^-/, ""), sort.startsWith("-")];
   const sortKey = columns.find((c) => c.header === sortedBy)?.sort;
   const table = useTable({
@@ -34,7 +43,15 @@ export function Table<Row extends RowData>(props: {
     data: props.rows,
     getRowId: props.rowId,
     columns: useMemo(
-      () => [{ id: "key", accessorFn: (row: Row) => sortKey?.(row), sortUndefined: "last" as const }],
+      () => [
+        {
+          id: "key",
+          accessorFn: (row: Row) => sortKey?.(row),
+          sortUndefined: "last" as const,
+          sortFn: (a: { original: Row }, b: { original: Row }) =>
+            compareKeys(sortKey?.(a.original) ?? 0, sortKey?.(b.original) ?? 0),
+        },
+      ],
       [sortKey],
     ),
     state: { sorting: useMemo(() => (sortKey ? [{ id: "key", desc }] : []), [sortKey, desc]) },

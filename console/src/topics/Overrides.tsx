@@ -1,17 +1,28 @@
-// The settings of a partitioned topic, by their names in Kafka. The broker lists and checks them.
+// A topic's own settings, by their names in Kafka. The broker checks them.
 import type { DescribeTopicResponse, KafkaSetting, Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
-import { formatAge, formatBytes, visible } from "../lib/format";
+import { compareNaturally, formatAge, formatBytes, visible } from "../lib/format";
 import { Dialog } from "../ui/Dialog";
 import { Badge, Card, Checkbox, Empty, Facts, TextField } from "../ui/elements";
 import { Table } from "../ui/Table";
 import { ChangeForm } from "./ChangeForm";
+import { isValidationOverride } from "./Validation";
 
 type Setting = Pick<KafkaSetting, "name" | "value" | "overridden" | "inert">;
 
 /** Overrides that Kafka's tools do not see as settings. */
 const [declaredReplicas, cleanupSpelling] = ["replication.factor", "cleanup.policy.text"];
+
+/** The overrides that replace a policy's setting. The broker lists their values only for a partitioned topic. */
+const policyOverrides = {
+  "cleanup.policy": "delete, compact, or compact,delete",
+  "retention.ms": "Such as 7d, or -1 for no limit",
+  "retention.bytes": "Such as 10GiB, or -1 for no limit",
+  "delete.retention.ms": "How long compaction keeps tombstones, such as 1d",
+  "max.message.bytes": "Bytes, such as 4194304",
+  "key.index": "true or false",
+} as Partial<Record<string, string>>;
 
 /** Returns a number of milliseconds or bytes in a unit for people, or "". */
 function explainValue(name: string, value: string): string {
@@ -21,13 +32,24 @@ function explainValue(name: string, value: string): string {
   return name.endsWith(".ms") ? formatAge(BigInt(value)) : formatBytes(BigInt(value));
 }
 
-/** Adds the overrides that the broker has not listed: Malachi's own, or all if the caller may see only those. */
-function listSettings(topic: Topic, listed: Setting[]): Setting[] {
+/** Adds what the broker has not listed: Malachi's own settings, or all of them if the topic is elastic. */
+function listSettings(topic: Topic, listed: Setting[], canChange: boolean): Setting[] {
+  // The broker hides the overrides from some callers, who must not be told that none is set.
+  const offered = canChange ? Object.keys(policyOverrides) : [];
   const hidden = new Set([declaredReplicas, cleanupSpelling, ...listed.map((s) => s.name)]);
-  const others = Object.entries(topic.overrides)
-    .filter(([name]) => !hidden.has(name))
-    .map(([name, value]) => ({ name, value, overridden: true, inert: false }));
-  return [...listed, ...others].toSorted((a, b) => a.name.localeCompare(b.name));
+  const others = [...new Set([...Object.keys(topic.overrides), ...offered])]
+    .filter((name) => !hidden.has(name) && !isValidationOverride(name)) // "General" has those
+    .map((name) => ({ name, value: topic.overrides[name] ?? "", overridden: name in topic.overrides, inert: false }));
+  return [...listed, ...others].toSorted((a, b) => compareNaturally(a.name, b.name));
+}
+
+function describeValue(topic: Topic, { name, value, overridden }: Setting): ReactNode {
+  if (!value && !overridden && !topic.kafkaPartitions) return <span className="muted">as in the policy</span>;
+  return (
+    <>
+      <span className="mono">{visible(value)}</span> <small>{explainValue(name, value)}</small>
+    </>
+  );
 }
 
 function describeSource({ overridden, inert }: Setting): ReactNode {
@@ -35,7 +57,7 @@ function describeSource({ overridden, inert }: Setting): ReactNode {
   return inert ? <Badge tone="warn">topic, without effect</Badge> : <Badge>topic</Badge>;
 }
 
-export function KafkaSettings({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
+export function Overrides({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller({ topic: topic?.name });
   // The dialog belongs to the page, so that it can show a result after its row is gone.
   const [open, setOpen] = useState<{ setting?: Setting }>();
@@ -49,22 +71,18 @@ export function KafkaSettings({ described: { topic, kafka } }: { described: Desc
   );
   return (
     <>
-      <Card title="Kafka settings" actions={canChange && <button onClick={() => setOpen({})}>Add setting</button>}>
+      <Card
+        title={topic.kafkaPartitions ? "Kafka settings" : "Overrides of the policy"}
+        actions={canChange && <button onClick={() => setOpen({})}>Add setting</button>}
+      >
         <Table
           name="settings"
-          rows={listSettings(topic, kafka?.settings ?? [])}
-          rowId={(s) => s.name}
+          rows={listSettings(topic, kafka?.settings ?? [], canChange)}
           empty={<Empty title="No settings that you may see" />}
+          rowId={(s) => s.name}
           columns={[
             { header: "Setting", cell: (s) => <span className="mono">{s.name}</span> },
-            {
-              header: "Value",
-              cell: (s) => (
-                <>
-                  <span className="mono">{visible(s.value)}</span> <small>{explainValue(s.name, s.value)}</small>
-                </>
-              ),
-            },
+            { header: "Value", cell: (s) => describeValue(topic, s) },
             { header: "Source", cell: describeSource },
             ...(canChange ? [{ header: "Actions", cell: change }] : []),
           ]}
@@ -113,7 +131,7 @@ function ChangeSetting({ topic, setting }: { topic: Topic; setting: Setting | un
         disabled={inherits}
         value={typedValue}
         onChange={(e) => setValue(e.target.value)}
-        hint={explainValue(name, value)}
+        hint={explainValue(name, value) || policyOverrides[name]}
       />
       {setting?.overridden && (
         <Checkbox
