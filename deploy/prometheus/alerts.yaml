@@ -222,7 +222,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "A deleted topic is still draining after {{ $value | humanizeDuration }}"
+          summary: "A deleted topic is still being uploaded after {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachidrainstuck
       - alert: MalachiTransactionStuck
         expr: max by (malachi_cluster) (last_over_time(malachi_transactions_oldest_commit_seconds[90s])) > 60

@@ -90,7 +90,7 @@ type Tier struct {
 	BacklogGrowth uint64
 	// BackupAge is the age of the time until which the buckets are complete, or 0.
 	BackupAge time.Duration
-	// OldestDrain is the age of the oldest running drain of a deleted topic, or 0.
+	// OldestDrain is the age of the oldest running final upload of a deleted topic, or 0.
 	OldestDrain time.Duration
 	// Oldest is the age of the oldest acknowledged data that awaits upload.
 	Oldest  time.Duration
@@ -263,7 +263,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.tier.oldest_waiting", "s", "Age of the oldest acknowledged record that is not yet uploaded.",
 		func(l *snapshot) int64 { return int64(l.tier.Oldest / time.Second) })
 	s.addGauge("malachi.tier.oldest_drain", "s",
-		"Age of the cluster's oldest running drain of a deleted topic, or 0.",
+		"Age of the cluster's oldest running final upload of a deleted topic, or 0.",
 		func(l *snapshot) int64 { return int64(l.tier.OldestDrain / time.Second) })
 	s.addGauge("malachi.tier.backup_age", "s",
 		"Age of the time until which the buckets are complete. One broker reports it, and the others report 0.",

@@ -220,7 +220,7 @@ func TestFlushWaitsForADrain(t *testing.T) {
 		f.expect(5, "tiering flush", "tiering is paused")
 		f.run("tiering", "resume")
 		time.AfterFunc(75*time.Second, func() { f.Cluster.Bucket.Heal() }) // outlasts a call
-		f.expect(0, "tiering flush", "still draining")
+		f.expect(0, "tiering flush", "still being uploaded")
 		if f.isDraining() {
 			f.t.Fatal("the flush has returned during the drain")
 		}

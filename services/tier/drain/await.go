@@ -121,7 +121,7 @@ type UnfinishedError struct {
 }
 
 func (e *UnfinishedError) Error() string {
-	return fmt.Sprintf("%d deleted topics are still draining, starting with %s, which has %d segments to upload: "+
+	return fmt.Sprintf("%d deleted topics are still being uploaded, starting with %s, which has %d segments left: "+
 		"see `malachi tiering status`", e.topics, e.first, e.segments)
 }
 

@@ -114,7 +114,8 @@ func (r *review) show(format string, p preview) error {
 		switch {
 		case len(p.GetRisks()) > 0:
 		case r.isUnconfirmed:
-			row("none", "the change loses and reorders no records without --yes; also check --dry-run --yes")
+			row("none", "unless it is confirmed, the change loses and reorders no records; to preview a confirmed "+
+				"change, add --yes to --dry-run")
 		default:
 			row("none", "the change loses and reorders no records")
 		}

@@ -529,15 +529,15 @@ func newTopicDelete(std terminal.Streams) *cobra.Command {
 		Short:             "Delete a topic and all its records",
 		Long: `Delete a topic and all its records. This needs confirmation or --yes.
 
-A tiered topic is first flushed for up to five seconds. It then drains: for up
-to an hour, the brokers upload what the bucket still lacks. "malachi topic
-undelete" can restore it until shortly before delete_grace ends. The deletion of
-any other topic cannot be undone.`,
+A tiered topic is first flushed for up to five seconds. Its final upload then
+saves what the bucket still lacks, for up to an hour. "malachi topic undelete"
+can restore it until shortly before delete_grace ends. The deletion of any other
+topic cannot be undone.`,
 		Args: flags.OneArg("topic"),
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
-	now := cmd.Flags().Bool("now", false, "discard what is not uploaded, without a flush or a drain")
+	now := cmd.Flags().Bool("now", false, "discard what is not uploaded, without a flush or a final upload")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := flags.MustConfirm(std, yes); err != nil {

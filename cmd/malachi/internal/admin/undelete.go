@@ -79,8 +79,8 @@ func newTopicUndelete(std terminal.Streams) *cobra.Command {
 		Long: `Restore a deleted topic and its consumer groups from the cluster's buckets.
 "malachi topic list --deleted" shows until when that is possible.
 
-If the topic is still draining to its bucket, the command waits. After a
-complete drain, the topic keeps its Kafka offsets, unless its name was used
+If the topic's final upload is still running, the command waits. After a
+complete upload, the topic keeps its Kafka offsets, unless its name was used
 meanwhile. Otherwise they move up, so stop its Kafka consumers first: a running
 one can read the topic again.
 
