@@ -1,22 +1,18 @@
 package main
 
 import (
-	"bytes"
 	"flag"
 	"fmt"
 	"io"
-	"log/slog"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/text/language"
+	"golang.org/x/text/message"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/cli"
@@ -33,14 +29,11 @@ import (
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
-	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/groups"
 	"github.com/malachilog/malachi/services/schemas/rest"
-	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
@@ -143,96 +136,11 @@ func errorsPage(t *testing.T) string {
 	return out.String()
 }
 
-func metricsPage(t *testing.T) string {
-	m, err := telemetry.New(telemetry.Config{}, slog.New(slog.DiscardHandler))
-	if err != nil {
-		t.Fatal(err)
+func formatLimit(most int, unit string) string {
+	if unit == "bytes" {
+		return strings.ReplaceAll(terminal.Size(uint64(most)), ".0 ", " ")
 	}
-	zero := func() bool { return false }
-	none := func() int { return 0 }
-	sizes := func() []telemetry.TopicSize { return []telemetry.TopicSize{{Topic: "t"}} }
-	partition := &v1.RangeNumber{KafkaPartition: new(int32(0))}
-	if err := m.ObserveReady(zero); err != nil {
-		t.Fatal(err)
-	}
-	if err := m.Observe(telemetry.Gauges{
-		Brokers: func() []telemetry.Broker { return []telemetry.Broker{{IsSelf: true}} },
-		Health: func() *v1.ClusterHealth {
-			return &v1.ClusterHealth{HotRanges: []*v1.HotRange{{Range: &v1.RangeNumber{}}, {Range: partition}}}
-		},
-		SealedSizes: sizes, OpenSizes: sizes,
-		KafkaConnections: func() int64 { return 0 },
-		KafkaJumps:       func() uint64 { return 0 },
-		KafkaKeyless:     func() uint64 { return 0 },
-		Mirrors:          func() []telemetry.MirrorLag { return []telemetry.MirrorLag{{Topic: "t"}} },
-		Transactions:     func() telemetry.Transactions { return telemetry.Transactions{Used: true} },
-		Resources: func() telemetry.Resources {
-			one := map[string]uint64{"a": 0}
-			return telemetry.Resources{Panics: one, Shortages: one}
-		},
-
-		Feeds:      func() int64 { return 0 },
-		Windows:    func() fetch.WindowStats { return fetch.WindowStats{} },
-		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
-		AccessMode: func() access.Mode { return access.Open },
-		Users:      func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
-		Survey: func() *redundancy.Survey {
-			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
-		},
-		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
-		Topics: none, Leaderless: none, Offline: none,
-		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
-		Short: func() (int, int64) { return 0, 0 }, Blocked: none, HeldTopics: none, SchemaBytes: none,
-		Lags: func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
-		Groups: func() []telemetry.GroupLag {
-			return []telemetry.GroupLag{{StuckRange: &v1.RangeNumber{}}, {StuckRange: partition}}
-		},
-		TopicName:       func(storage.TopicUID) (string, bool) { return "", true },
-		Tier:            func() telemetry.Tier { return telemetry.Tier{} },
-		Compaction:      func() telemetry.Compaction { return telemetry.Compaction{} },
-		CertificateEnds: func() time.Time { return time.Time{} },
-	}); err != nil {
-		t.Fatal(err)
-	}
-	m.Call("Produce", "ok", 0)
-	m.KafkaRequest("Produce", "NONE", 0)
-	m.Produced(storage.TopicUID{1}, 1, 1, "ok", 0)
-	m.ProducedIf("ok", false)
-	m.Fetched(storage.TopicUID{1}, 1, 1, 0, nil)
-	m.Decoded(1, 0)
-	m.Validated(1, 0)
-	m.Committed(0)
-	m.Barrier(0)
-	m.Transferred("read", "a", "b", 1)
-	m.Requested("put", nil, 0)
-	w := httptest.NewRecorder()
-	m.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-	if err := m.Close(t.Context()); err != nil {
-		t.Error(err)
-	}
-	if !strings.Contains(w.Body.String(), "# HELP malachi_") {
-		t.Fatalf("no metric was collected; the Gauges above may lack a function:\n%s", w.Body)
-	}
-	var out bytes.Buffer
-	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, " +
-		"along with Go runtime\n" +
-		"and process metrics. See [monitoring](../operate/monitoring.md).\n\n" +
-		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
-	label := regexp.MustCompile(`(\w+)="`)
-	family := regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n((?:malachi_.*\n)+)`)
-	for _, m := range family.FindAllStringSubmatch(w.Body.String(), -1) {
-		var labels []string
-		for _, l := range label.FindAllStringSubmatch(m[4], -1) {
-			if l[1] != "le" {
-				labels = append(labels, "`"+l[1]+"`")
-			}
-		}
-		slices.Sort(labels)
-		labels = slices.Compact(labels)
-		fmt.Fprintf(&out, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
-	}
-	out.WriteString("\nA broker reports up to 1,998 topics and groups individually, and sums the rest as `_others`.\n")
-	return out.String()
+	return strings.TrimSpace(message.NewPrinter(language.English).Sprintf("%d %s", most, unit))
 }
 
 func limitsPage(*testing.T) string {
@@ -261,11 +169,7 @@ func limitsPage(*testing.T) string {
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		topicconfig.LimitLabels, topicconfig.LimitLabelKey, topicconfig.LimitLabelValue,
 	} {
-		most := fmt.Sprintf("%d %s", l.Max, l.Unit)
-		if l.Unit == "bytes" {
-			most = strings.ReplaceAll(terminal.Size(uint64(l.Max)), ".0 ", " ")
-		}
-		fmt.Fprintf(&out, "| `%s` | %s | %s |\n", l.Name, l.Subject, most)
+		fmt.Fprintf(&out, "| `%s` | %s | %s |\n", l.Name, l.Subject, formatLimit(l.Max, l.Unit))
 	}
 	out.WriteString("\n## Topics, groups and users\n\n| limit | maximum | error reason |\n| --- | --- | --- |\n")
 	for _, l := range []struct {
@@ -284,24 +188,28 @@ func limitsPage(*testing.T) string {
 		{"topics per metadata shard (`vnodes`)", metadata.MaxTopics, v1.Reason_LIMIT_EXCEEDED},
 		{"consumer groups per metadata shard or topic", metadata.MaxGroups, v1.Reason_LIMIT_EXCEEDED},
 		{"metadata shards", root.MaxVnodes, v1.Reason_LIMIT_EXCEEDED},
-		{"bytes of metadata that a shard split moves", split.MaxArcBytes, v1.Reason_ARC_TOO_LARGE},
+		{"size of the metadata that a shard split moves", split.MaxArcBytes, v1.Reason_ARC_TOO_LARGE},
 		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
-		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
+		{"size of a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
 		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
-		{"bytes of metadata of all transactional IDs; each user has a [quota](resources.md#quotas-of-a-user)",
+		{"size of the metadata of all transactional IDs; each user has a [quota](resources.md#quotas-of-a-user)",
 			transaction.MaxBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"users", access.MaxUsers, v1.Reason_LIMIT_EXCEEDED},
-		{"bytes of all users and ACLs together", access.MaxStateBytes, v1.Reason_LIMIT_EXCEEDED},
+		{"size of all users and ACLs together", access.MaxStateBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"ACLs of a principal", access.MaxACLs, v1.Reason_LIMIT_EXCEEDED},
-		{"bytes in the resource name of an ACL", access.MaxACLName, v1.Reason_INVALID_ARGUMENT},
+		{"size of the resource name of an ACL", access.MaxACLName, v1.Reason_INVALID_ARGUMENT},
 		{"grants of a user or token", access.MaxGrants, v1.Reason_LIMIT_EXCEEDED},
 		{"keys of a user", access.MaxKeys, v1.Reason_LIMIT_EXCEEDED},
 		{"OIDC claims of a user", access.MaxClaims, v1.Reason_LIMIT_EXCEEDED},
 		{"certificates of a user", access.MaxCertificates, v1.Reason_LIMIT_EXCEEDED},
-		{"bytes in a token", access.MaxTokenBytes, v1.Reason_LIMIT_EXCEEDED},
+		{"size of a token", access.MaxTokenBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"event streams of a token's subject on one broker", gate.MaxEventStreams, v1.Reason_OVERLOADED},
 	} {
-		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)
+		unit := ""
+		if strings.HasPrefix(l.name, "size of ") {
+			unit = "bytes"
+		}
+		fmt.Fprintf(&out, "| %s | %s | `%s` |\n", l.name, formatLimit(l.maximum, unit), l.reason)
 	}
 	// As in rangelog.Store.Create. The smallest journal file holds a checkpoint of this many.
 	fmt.Fprintf(&out, `
@@ -329,9 +237,8 @@ brokers:
   about 3 s for every 16 brokers. Gossip detects a stopped broker.
 - Any three brokers in different zones can share a segment. With many ranges, two simultaneous
   failures in different zones thus block some ranges.
-- While consumers wait for records, their broker holds one connection for each of their open
-  segments whose primary is another broker. Each takes a file descriptor on both brokers, and a
-  request every 20 s. Kafka consumers normally fetch from the primary, and then need none.
+- While consumers wait for records, their broker keeps one stream to each other primary of their
+  open segments. Kafka consumers normally fetch from the primary, and then need none.
 
 [Measurements](measurements.md#messages-by-cluster-size) has the message rates.
 `
