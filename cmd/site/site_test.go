@@ -90,8 +90,8 @@ func TestIndexListsEveryPage(t *testing.T) {
 }
 
 func TestManualDescribesOneVersion(t *testing.T) {
-	// The API reference specifies the wire format, and the benchmarks name what they compare.
-	exempt := []string{"docs/operate/upgrading.md", "docs/reference/api.md", "docs/internals/benchmarks.md"}
+	// The API reference specifies the wire format.
+	exempt := []string{"docs/operate/upgrading.md", "docs/reference/api.md"}
 	mention := regexp.MustCompile(`(?i)\blevels?(\]\(\S+\))?\s+\d+|(before|than|from|since|of)\s+0\.\d\.0`)
 	for name, text := range readManual(t) {
 		if got := mention.FindAllString(text, -1); got != nil && !slices.Contains(exempt, name) {

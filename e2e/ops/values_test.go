@@ -103,9 +103,9 @@ func TestGuidesRepeatCurrentValues(t *testing.T) {
 func TestReadmeRepeatsTheBenchmarkPage(t *testing.T) {
 	t.Parallel()
 	for _, system := range []string{"Malachi", "Kafka with fsync", "Kafka without fsync"} {
-		got, want := findRow(t, "README.md", system), findRow(t, "docs/internals/benchmarks.md", system)[:3]
+		got, want := findRow(t, "README.md", system), findRow(t, "docs/reference/measurements.md", system)[:3]
 		if !slices.Equal(got, want) {
-			t.Errorf("the README has %q for %s, and docs/internals/benchmarks.md has %q", got, system, want)
+			t.Errorf("the README has %q for %s, and docs/reference/measurements.md has %q", got, system, want)
 		}
 	}
 }

@@ -5,7 +5,7 @@
 //	go run ./e2e/inv/invcheck              check, then mutate
 //	go run ./e2e/inv/invcheck -since REV   the same, for the switches that later changes touch
 //	go run ./e2e/inv/invcheck -long        list the tests that -short skips or shortens
-//	go run ./e2e/inv/invcheck -write       update the test column of e2e/inv/README.md
+//	go run ./e2e/inv/invcheck -write       update e2e/inv/TESTS.md
 //	go run ./e2e/inv/invcheck -regenerate  port the patches to renamed or reformatted code
 //	go run ./e2e/inv/invcheck -overlay DIR write DIR/overlay.json, for a build with the switches
 package main
@@ -27,11 +27,12 @@ import (
 
 const (
 	page      = "e2e/inv/README.md"
+	testList  = "e2e/inv/TESTS.md"
 	mutations = "e2e/inv/mutations.txt"
 )
 
 func main() {
-	write := flag.Bool("write", false, "update the test column of "+page)
+	write := flag.Bool("write", false, "update "+testList)
 	regenerate := flag.Bool("regenerate", false, "port every "+patchName+" to the current code")
 	only := flag.String("only", "", "run only the mutations whose name matches this regular expression")
 	overlay := flag.String("overlay", "", "only write the code with all switches into this absolute directory")
@@ -65,7 +66,7 @@ func main() {
 	}
 }
 
-// checkPage verifies or, with write, updates the test column of the page.
+// checkPage verifies or, with write, updates the list of the tests of the page's invariants.
 func checkPage(write bool) error {
 	tests, err := findCoveringTests(".")
 	if err != nil {
@@ -75,15 +76,15 @@ func checkPage(write bool) error {
 	if err != nil {
 		return err
 	}
-	filled, missing, err := fillTestColumn(string(text), tests)
+	list, missing, err := listTests(string(text), tests)
 	if err != nil {
 		return err
 	}
 	if write {
-		return os.WriteFile(page, []byte(filled), 0o644)
+		return os.WriteFile(testList, []byte(list), 0o644)
 	}
-	if filled != string(text) {
-		return fmt.Errorf("%s is stale: go run ./e2e/inv/invcheck -write", page)
+	if stored, err := os.ReadFile(testList); err != nil || list != string(stored) {
+		return errors.Join(err, fmt.Errorf("%s is stale: go run ./e2e/inv/invcheck -write", testList))
 	}
 	if len(missing) > 0 {
 		return fmt.Errorf("invariants without a test: %s", strings.Join(missing, " "))
@@ -140,34 +141,24 @@ func collectCovers(out map[string][]string, dir string, fn *ast.FuncDecl) {
 	})
 }
 
-var row = regexp.MustCompile(`^\| (INV-[A-Z]\d+) \| (.*) \| ([^|]*)\|$`)
+var row = regexp.MustCompile(`(?m)^\| (INV-[A-Z]\d+) \| `)
 
-// fillTestColumn writes the test column and returns the IDs that have no test. A test that names an
-// id which the page lacks is an error.
-func fillTestColumn(text string, tests map[string][]string) (filled string, missing []string, err error) {
+// listTests returns the content of testList, and the IDs of the page that have no test. A test that
+// names an ID which the page lacks is an error.
+func listTests(text string, tests map[string][]string) (_ string, missing []string, _ error) {
+	var list strings.Builder
+	list.WriteString("# Tests of the invariants\n\n" +
+		"`go run ./e2e/inv/invcheck -write` generates this list for the [invariants](README.md).\n")
 	known := map[string]bool{}
-	lines := strings.Split(text, "\n")
-	for i, l := range lines {
-		m := row.FindStringSubmatch(l)
-		if m == nil {
-			continue
+	for _, m := range row.FindAllStringSubmatch(text, -1) {
+		id := m[1]
+		known[id] = true
+		fmt.Fprintf(&list, "\n## %s\n\n", id)
+		for _, name := range slices.Sorted(slices.Values(tests[id])) {
+			fmt.Fprintf(&list, "- `%s`\n", name)
 		}
-		known[m[1]] = true
-		names := slices.Clone(tests[m[1]])
-		slices.Sort(names)
-		cell := ""
-		for k, n := range names {
-			if k > 0 {
-				cell += ", "
-			}
-			cell += "`" + n + "`"
-		}
-		if cell != "" {
-			cell += " "
-		}
-		lines[i] = fmt.Sprintf("| %s | %s | %s|", m[1], m[2], cell)
-		if len(names) == 0 {
-			missing = append(missing, m[1])
+		if len(tests[id]) == 0 {
+			missing = append(missing, id)
 		}
 	}
 	for id := range tests {
@@ -175,5 +166,5 @@ func fillTestColumn(text string, tests map[string][]string) (filled string, miss
 			return "", nil, fmt.Errorf("a test covers %s, which %s does not list", id, page)
 		}
 	}
-	return strings.Join(lines, "\n"), missing, nil
+	return list.String(), missing, nil
 }
