@@ -38,11 +38,8 @@ Workloads:
   members   the writes of lz4, read by three groups of four members
   trickle   the batches of lz4, one every 6 ms, with three groups
   elastic   the records of lz4 to 32 ranges by their keys, with three groups
-  steady    the load of w2 while segments are uploaded and evicted
   idle      memory and CPU with -topics topics of one record each
-  backlog   reading -backlog bytes after a restart, and again from the cache
   rate      -rate records/s to one topic, with a consumer
-  mixed     -rate records/s to three groups, while -backlog is read from the bucket
   topics    -rate records/s to -topics topics
   failover  the longest write after the leader is killed
   keyed     100 B keyed records to -partitions Kafka partitions, with a consumer group
@@ -87,7 +84,7 @@ func parseFlags() (o options, _ error) {
 	flag.IntVar(&o.Partitions, "partitions", 1000, "number of partitions of a topic")
 	flag.IntVar(&o.Ranges, "ranges", 20_000, "number of partitions of all topics")
 	flag.IntVar(&o.Rate, "rate", 1000, "records per second")
-	flag.Int64Var(&o.BacklogBytes, "backlog", 1<<30, "size of the backlog in bytes")
+	flag.Int64Var(&o.TransactionBytes, "transaction", 1<<30, "size of a large transaction in bytes")
 	flag.StringVar(&o.malachi, "malachi", "bin/malachi", "binary of the malachi targets")
 	flag.StringVar(&o.tools, "tools", ".tools", "directory with nats-server, kafka and versitygw")
 	flag.StringVar(&o.Dir, "dir", os.TempDir(), "directory on the disk to measure")
@@ -102,7 +99,7 @@ func parseFlags() (o options, _ error) {
 	flag.Parse()
 	for name, positive := range map[string]bool{
 		"rounds": o.rounds > 0, "duration": o.Duration > 0, "topics": o.Topics > 0, "rate": o.Rate > 0,
-		"backlog": o.BacklogBytes > 0, "partitions": o.Partitions > 0, "ranges": o.Ranges > 0,
+		"transaction": o.TransactionBytes > 0, "partitions": o.Partitions > 0, "ranges": o.Ranges > 0,
 	} {
 		if !positive {
 			return o, fmt.Errorf("-%s %s: use a positive value", name, flag.Lookup(name).Value)
@@ -217,7 +214,7 @@ func showMetrics(m report.Metrics) string {
 	var shown []string
 	for _, name := range []string{
 		report.Megabytes, report.P50, report.P99, report.Amplification, report.ServerCores, report.OtherCores,
-		report.JITCores, report.ResidentMB, report.EvictedShare, report.ColdRead, report.PauseSeconds,
+		report.JITCores, report.ResidentMB, report.PauseSeconds,
 		report.CPUPerWrite, report.CPUPerWideWrite, report.KiBPerFeed, report.FeedCores, report.CPUPerPage,
 		report.CPUPerGB, report.ReplayCPUPerGB, report.UploadCPUPerGB, report.StoredShare,
 	} {

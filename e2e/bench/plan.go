@@ -16,9 +16,9 @@ const defaultPlan = "w1,w2,w3,w4:malachi,loop,kafka,kafka-fsync,nats,nats-fsync 
 	"lz4,zstd:malachi,malachi-kafka,kafka " +
 	"members,trickle:malachi,malachi-kafka elastic:malachi " +
 	"w2:malachi-tls,malachi-headers,malachi-otlp " +
-	"backlog,rate,topics:malachi,nats-fsync w1,w2,backlog:malachi-kafka keyed:malachi-kafka,kafka " +
+	"rate,topics:malachi,nats-fsync w1,w2:malachi-kafka keyed:malachi-kafka,kafka " +
 	"feeds-10,feeds-4k,feeds-key:malachi,nats-fsync feeds-10k,rooms-4k:malachi " +
-	"steady,idle,mixed,feeds-idle,rooms-idle,feeds-kill:malachi@1"
+	"idle,feeds-idle,rooms-idle,feeds-kill:malachi@1"
 
 // system is a target on the command line.
 type system struct {
@@ -44,7 +44,7 @@ type step struct {
 }
 
 func (s step) needsBucket() bool {
-	return s.workload.Tiers || (s.workload.Events && s.system.isMalachi())
+	return s.workload.Events && s.system.isMalachi()
 }
 
 // parsePlan returns the runs in order. Each group has the form WORKLOADS:TARGETS. A round runs each
@@ -119,8 +119,6 @@ func parseEntry(workloadName, text string, rounds int) (entry, error) {
 		return e, fmt.Errorf("target %q: use one of %s", text, strings.Join(report.Targets(), ", "))
 	case e.build != "" && !e.isMalachi():
 		return e, fmt.Errorf("target %q: only the malachi targets take a build", text)
-	case w.Tiers && (!e.isMalachi() || e.kind == report.MalachiKafka):
-		return e, fmt.Errorf("target %q: only malachi and malachi-tls can run %s", text, w.Name)
 	case w.Partitions && !strings.Contains(e.kind, report.Kafka):
 		return e, fmt.Errorf("target %q: only malachi-kafka, kafka and kafka-fsync can run %s", text, w.Name)
 	case w.Transactions && !e.isMalachi() && !strings.Contains(e.kind, report.Kafka):

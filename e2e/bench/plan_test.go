@@ -34,7 +34,6 @@ func TestPlanErrorsNameTheFix(t *testing.T) {
 		"w1:redis":                   "use one of malachi",
 		"w1:malachi@0":               "positive number",
 		"w1:nats=x":                  "take a build",
-		"steady:nats":                "only malachi",
 		"keyed:malachi":              "only malachi-kafka",
 		"idle:loop":                  "w1 to w4",
 		"w1:loop,loop@1":             "listed twice",

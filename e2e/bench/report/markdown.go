@@ -45,7 +45,7 @@ func writeColumns(metric string) (all []column) {
 	for _, l := range writeLoads() {
 		all = append(all, column{l.name, l.workload, metric})
 	}
-	return append(all, column{"steady state", "steady", metric})
+	return all
 }
 
 // tabulate has a row per target. It omits empty rows and columns.
@@ -115,10 +115,6 @@ func (rs Results) Markdown() string {
 		figures("Acknowledgement p99, ms", writeColumns(P99)),
 		figures("Device bytes per payload byte", writeColumns(Amplification)),
 		figures("CPU time of the servers per record, µs", writeColumns(CPUPerRecord)),
-		figures("Steady state", []column{
-			{"MB/s", "steady", Megabytes}, {"uploaded per byte written", "steady", UploadedShare},
-			{"evicted per byte written", "steady", EvictedShare}, {"cores of the S3 server", "steady", BucketCores},
-		}),
 		figures("Idle topics", []column{
 			{"resident MB", "idle", ResidentMB}, {"cores", "idle", ServerCores},
 			{"creating the topics, s", "idle", CreateSeconds},
@@ -128,15 +124,7 @@ func (rs Results) Markdown() string {
 			{"delivery p99", "rate", Delivery + P99}, {"acknowledgement p99, many topics", "topics", P99},
 			{"servers' CPU per delivered record, µs", "rate", CPUPerRecord},
 		}),
-		figures("Three consumer groups at the tail, and a consumer of the bucket", []column{
-			{"delivery p99, ms", "mixed", Delivery + P99}, {"without that consumer, ms", "mixed", UndisturbedP99},
-			{"read from the bucket, MB/s", "mixed", ColdRead},
-		}),
-		figures("Backlog and failover", []column{
-			{"cold read, MB/s", "backlog", ColdRead}, {"warm read, MB/s", "backlog", WarmRead},
-			{"servers' CPU per record of the warm read, µs", "backlog", CPUPerRecord},
-			{"longest write after the leader is killed, s", "failover", PauseSeconds},
-		}),
+		figures("Failover", []column{{"longest write after the leader is killed, s", "failover", PauseSeconds}}),
 		figures("Many partitions", []column{
 			{"keyed records/s", "keyed", Records}, {"acknowledgement p99, ms", "keyed", P99},
 			{"CPU per record, µs", "keyed", CPUPerRecord}, {"until the group has caught up, s", "keyed", BehindSeconds},

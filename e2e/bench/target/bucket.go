@@ -58,9 +58,6 @@ func (b *Bucket) stop() {
 	_ = os.RemoveAll(b.Dir) // the caller removes the parent, and reports errors
 }
 
-// Server returns the process of the S3 server.
-func (b *Bucket) Server() *Process { return &b.server }
-
 func (m *Malachi) createEvictingPolicy(ctx context.Context) error {
 	m.policy = "evicting"
 	_, err := m.admin.Admin().CreatePolicy(ctx, &v1.CreatePolicyRequest{Name: m.policy, Settings: &v1.PolicySettings{
@@ -68,27 +65,4 @@ func (m *Malachi) createEvictingPolicy(ctx context.Context) error {
 		LocalRetentionMaxBytes: &v1.MaxBytes{Bound: &v1.MaxBytes_Max{Max: localRetentionBytes}},
 	}})
 	return err
-}
-
-// Flush waits until the bucket has all records of a topic.
-func (m *Malachi) Flush(ctx context.Context, topic string) error {
-	return Retry(ctx, func(ctx context.Context) error {
-		_, err := m.admin.Admin().FlushTopic(ctx, &v1.FlushTopicRequest{Topic: topic})
-		return err
-	})
-}
-
-// Tiered returns how many bytes of a topic are uploaded, and how many have no local copy any more.
-func (m *Malachi) Tiered(ctx context.Context, topic string) (uploaded, evicted uint64, _ error) {
-	segments, err := m.listSegments(ctx, topic)
-	for _, s := range segments {
-		if s.Object == nil {
-			continue
-		}
-		uploaded += s.GetBytes()
-		if len(s.Replicas) == 0 {
-			evicted += s.GetBytes()
-		}
-	}
-	return uploaded, evicted, err
 }

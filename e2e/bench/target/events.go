@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 // Event is a keyed record of a partition.
@@ -117,11 +118,19 @@ func (l KafkaListener) OpenEvents(topic string, usesZstd bool) (EventClient, err
 }
 
 // Archive implements EventStore.
-func (m *Malachi) Archive(ctx context.Context, topic string) (uint64, error) {
-	if err := m.Flush(ctx, topic); err != nil {
+func (m *Malachi) Archive(ctx context.Context, topic string) (uploaded uint64, _ error) {
+	if err := Retry(ctx, func(ctx context.Context) error {
+		_, err := m.admin.Admin().FlushTopic(ctx, &v1.FlushTopicRequest{Topic: topic})
+		return err
+	}); err != nil {
 		return 0, err
 	}
-	uploaded, _, err := m.Tiered(ctx, topic)
+	segments, err := m.listSegments(ctx, topic)
+	for _, s := range segments {
+		if s.Object != nil {
+			uploaded += s.GetBytes()
+		}
+	}
 	return uploaded, err
 }
 

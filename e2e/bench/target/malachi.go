@@ -2,8 +2,6 @@ package target
 
 import (
 	"context"
-	"crypto/rand"
-	"errors"
 	"fmt"
 	"iter"
 	"net/http"
@@ -188,25 +186,7 @@ func (m *Malachi) Consume(ctx context.Context, topic string, f func([]byte) bool
 	if err != nil {
 		return err
 	}
-	return passValues(ctx, consumer.Records(ctx), f)
-}
-
-// ConsumeInNewGroup is Consume as the only member of a consumer group.
-func (m *Malachi) ConsumeInNewGroup(ctx context.Context, topic string, f func([]byte) bool) error {
-	c, err := client.New(m.user)
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	member, err := c.ConsumeGroup(topic, strings.ToLower(rand.Text()), client.GroupConfig{})
-	if err != nil {
-		return err
-	}
-	return errors.Join(passValues(ctx, member.Records(ctx), f), member.Leave(ctx))
-}
-
-func passValues(ctx context.Context, records iter.Seq2[client.Record, error], f func([]byte) bool) error {
-	return passRecords(ctx, records, func(r client.Record) bool { return f(r.Value) })
+	return passRecords(ctx, consumer.Records(ctx), func(r client.Record) bool { return f(r.Value) })
 }
 
 func passRecords(ctx context.Context, records iter.Seq2[client.Record, error], f func(client.Record) bool) error {

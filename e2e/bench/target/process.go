@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -79,9 +78,6 @@ func (p *Process) Kill() {
 		p.child.Kill()
 	}
 }
-
-// Terminate lets the process shut down, and kills it after 15 s.
-func (p *Process) Terminate() { p.child.Terminate(15 * time.Second) }
 
 // servers implements the methods of Cluster that concern only its processes.
 type servers []*Process

@@ -117,7 +117,7 @@ func (r *eventRun) measureTail(ctx context.Context, cfg Config, topic string) (r
 // repeat calls work at least once, and until a time has passed. It returns the cost of the bytes
 // that work reports.
 func (r *eventRun) repeat(d time.Duration, work func() (bytes int, _ error)) (report.Metrics, error) {
-	before, err := readUsage(r.dir, r.cluster.Nodes(), nil)
+	before, err := readUsage(r.dir, r.cluster.Nodes())
 	if err != nil {
 		return nil, err
 	}
@@ -129,7 +129,7 @@ func (r *eventRun) repeat(d time.Duration, work func() (bytes int, _ error)) (re
 		}
 		bytes += float64(n)
 	}
-	after, err := readUsage(r.dir, r.cluster.Nodes(), nil)
+	after, err := readUsage(r.dir, r.cluster.Nodes())
 	m := after.since(before, 0, 0)
 	m[report.Megabytes] = bytes / 1e6 / m[report.Seconds]
 	// A JVM that runs for weeks stops compiling.

@@ -114,12 +114,12 @@ func (a *audience) disconnect() {
 
 // measureStep returns the CPU seconds and the growth in resident bytes of some servers.
 func (a *audience) measureStep(servers []*target.Process, step func() error) (cpu, growth float64, _ error) {
-	before, err := readUsage(a.cfg.Dir, servers, nil)
+	before, err := readUsage(a.cfg.Dir, servers)
 	if err != nil {
 		return 0, 0, err
 	}
 	stepErr := step()
-	after, err := readUsage(a.cfg.Dir, servers, nil)
+	after, err := readUsage(a.cfg.Dir, servers)
 	return after.serverCPU - before.serverCPU, after.residentBytes - before.residentBytes, errors.Join(stepErr, err)
 }
 

@@ -28,7 +28,7 @@ func measureIdle(ctx context.Context, cfg Config, c target.Cluster) (report.Metr
 		if err := pause.For(ctx, wait); err != nil {
 			return nil, err
 		}
-		if samples[i], err = readUsage(cfg.Dir, c.Nodes(), nil); err != nil {
+		if samples[i], err = readUsage(cfg.Dir, c.Nodes()); err != nil {
 			return nil, err
 		}
 	}

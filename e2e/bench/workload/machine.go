@@ -28,11 +28,11 @@ func Settle(ctx context.Context, dir string, limit time.Duration) error {
 		return err
 	}
 	for end := time.Now().Add(limit); time.Now().Before(end); {
-		before, err := readUsage(dir, nil, nil)
+		before, err := readUsage(dir, nil)
 		if err := errors.Join(err, pause.For(ctx, interval)); err != nil {
 			return err
 		}
-		after, err := readUsage(dir, nil, nil)
+		after, err := readUsage(dir, nil)
 		if err != nil ||
 			(after.machineCPU-before.machineCPU < maxCores*interval.Seconds() &&
 				after.deviceBytes-before.deviceBytes < maxDeviceRate*interval.Seconds()) {

@@ -180,7 +180,7 @@ func measureMassFailover(ctx context.Context, cfg Config, cluster target.Cluster
 		return nil, err
 	}
 	survivors := slices.Clone(c.Nodes()[1:])
-	before, err := readUsage(cfg.Dir, survivors, nil)
+	before, err := readUsage(cfg.Dir, survivors)
 	if err != nil {
 		return nil, err
 	}
@@ -188,7 +188,7 @@ func measureMassFailover(ctx context.Context, cfg Config, cluster target.Cluster
 	if err := g.writeToAll(ctx); err != nil {
 		return nil, err
 	}
-	after, err := readUsage(cfg.Dir, survivors, nil)
+	after, err := readUsage(cfg.Dir, survivors)
 	if err != nil {
 		return nil, err
 	}

@@ -38,19 +38,9 @@ func measureManyTopics(ctx context.Context, cfg Config, c target.Cluster) (repor
 	return m, w.checkCounts(ctx)
 }
 
-// measureDelivery writes to one topic at a fixed rate while a consumer reads it.
-func measureDelivery(ctx context.Context, cfg Config, c target.Cluster) (report.Metrics, error) {
-	return measureTail(ctx, cfg, c, 1, c.(target.Store).Consume)
-}
-
-// consumer calls f with each record of a topic, until f returns false.
-type consumer func(ctx context.Context, topic string, f func(value []byte) bool) error
-
-// measureTail writes to a new topic at a fixed rate, while each consumer reads all of it.
-func measureTail(
-	ctx context.Context, cfg Config, c target.Cluster, producers int, consumers ...consumer,
-) (m report.Metrics, _ error) {
-	w, err := closedLoop{producers: producers, size: 1024}.open(ctx, c, 1)
+// measureDelivery writes to a new topic at a fixed rate, while a consumer reads all of it.
+func measureDelivery(ctx context.Context, cfg Config, c target.Cluster) (m report.Metrics, _ error) {
+	w, err := closedLoop{producers: 1, size: 1024}.open(ctx, c, 1)
 	if err != nil {
 		return nil, err
 	}
@@ -61,21 +51,17 @@ func measureTail(
 	warmup, counted := fixedRate(cfg, cfg.Warmup), fixedRate(cfg, cfg.Duration)
 	ctx, cancel := context.WithTimeout(ctx, cfg.Warmup+cfg.Duration+2*patience)
 	defer cancel()
-	var deliveries []*load.Recorder
+	read, delivery := int64(0), load.NewRecorder()
 	g, running := errgroup.WithContext(ctx)
-	for _, consume := range consumers {
-		read, delivery := int64(0), load.NewRecorder()
-		deliveries = append(deliveries, delivery)
-		g.Go(func() error {
-			return consume(running, w.topics[0], func(value []byte) bool {
-				read++
-				if read > warmup.Records {
-					delivery.Record(time.Since(time.Unix(0, int64(binary.LittleEndian.Uint64(value)))))
-				}
-				return read < warmup.Records+counted.Records
-			})
+	g.Go(func() error {
+		return c.(target.Store).Consume(running, w.topics[0], func(value []byte) bool {
+			read++
+			if read > warmup.Records {
+				delivery.Record(time.Since(time.Unix(0, int64(binary.LittleEndian.Uint64(value)))))
+			}
+			return read < warmup.Records+counted.Records
 		})
-	}
+	})
 	g.Go(func() (err error) {
 		if err = w.warmUp(running, warmup); err == nil {
 			m, err = w.measure(running, cfg.Dir, counted)
@@ -85,7 +71,7 @@ func measureTail(
 	if err := g.Wait(); err != nil {
 		return nil, err
 	}
-	addLatencies(m, report.Delivery, load.Summary(deliveries...))
+	addLatencies(m, report.Delivery, load.Summary(delivery))
 	return m, w.checkCounts(ctx)
 }
 

@@ -23,7 +23,7 @@ func (shape closedLoop) inTransactions(
 	}
 }
 
-// largeCommit commits one transaction with as many bytes as the backlog.
+// largeCommit commits one transaction of Config.TransactionBytes.
 type largeCommit struct {
 	// kills the broker that publishes it, once half of it is readable.
 	kills bool
@@ -43,7 +43,7 @@ func (l largeCommit) measure(ctx context.Context, cfg Config, c target.Cluster) 
 		return nil, err
 	}
 	defer p.Close()
-	records, staged := cfg.BacklogBytes>>10, make(chan error, 1)
+	records, staged := cfg.TransactionBytes>>10, make(chan error, 1)
 	done, value := afterAll(int(records), func(err error) { staged <- err }), make([]byte, 1<<10)
 	for range records {
 		p.Send(topics[0], value, done)

@@ -26,8 +26,8 @@ const (
 type usage struct {
 	at time.Time
 
-	serverCPU, helperCPU, clientCPU, machineCPU float64 // seconds
-	jitCPU                                      float64 // the part of serverCPU that a JVM spent compiling
+	serverCPU, clientCPU, machineCPU float64 // seconds
+	jitCPU                           float64 // the part of serverCPU that a JVM spent compiling
 
 	residentBytes float64 // of the servers
 	serverBytes   float64 // written by the servers, as the kernel attributes them
@@ -87,7 +87,7 @@ func jitSeconds(pid int) (seconds float64) {
 }
 
 // readUsage fails if a server has ended.
-func readUsage(dir string, servers, helpers []*target.Process) (usage, error) {
+func readUsage(dir string, servers []*target.Process) (usage, error) {
 	var r procReader
 	u := usage{at: time.Now(), clientCPU: r.cpuSeconds(os.Getpid())}
 	for _, p := range servers {
@@ -95,9 +95,6 @@ func readUsage(dir string, servers, helpers []*target.Process) (usage, error) {
 		u.jitCPU += jitSeconds(p.PID())
 		u.residentBytes += 1024 * r.sum(fmt.Sprintf("/proc/%d/status", p.PID()), "VmRSS:", 0)
 		u.serverBytes += r.sum(fmt.Sprintf("/proc/%d/io", p.PID()), "\nwrite_bytes:", 0)
-	}
-	for _, p := range helpers {
-		u.helperCPU += r.cpuSeconds(p.PID())
 	}
 	u.machineCPU = r.sum("/proc/stat", "cpu ", 0, 1, 2, 5, 6, 7) / ticksPerSecond // all but idle and iowait
 	var stat unix.Stat_t
@@ -117,17 +114,14 @@ func readUsage(dir string, servers, helpers []*target.Process) (usage, error) {
 // since returns the costs of an interval in which the given records were written.
 func (u usage) since(before usage, records int64, size int) report.Metrics {
 	seconds := u.at.Sub(before.at).Seconds()
-	server, helper, client := u.serverCPU-before.serverCPU, u.helperCPU-before.helperCPU, u.clientCPU-before.clientCPU
-	other := math.Round((u.machineCPU-before.machineCPU-server-helper-client)*ticksPerSecond) / ticksPerSecond
+	server, client := u.serverCPU-before.serverCPU, u.clientCPU-before.clientCPU
+	other := math.Round((u.machineCPU-before.machineCPU-server-client)*ticksPerSecond) / ticksPerSecond
 	m := report.Metrics{
 		report.Seconds:     seconds,
 		report.ServerCores: server / seconds,
 		report.OtherCores:  max(0, other) / seconds,
 		report.ResidentMB:  u.residentBytes / 1e6,
 		"client_cores":     client / seconds,
-	}
-	if helper > 0 {
-		m[report.BucketCores] = helper / seconds
 	}
 	if u.jitCPU > 0 {
 		m[report.JITCores] = max(0, u.jitCPU-before.jitCPU) / seconds

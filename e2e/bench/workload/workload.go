@@ -37,8 +37,8 @@ type Config struct {
 	Ranges int
 	// Rate is the records per second in the workloads that have a fixed rate.
 	Rate int
-	// BacklogBytes is the size of the backlog that is read.
-	BacklogBytes int64
+	// TransactionBytes is the size of a large transaction.
+	TransactionBytes int64
 }
 
 // Workload is one kind of run.
@@ -46,8 +46,6 @@ type Workload struct {
 	Name string
 	// Reads is true if the cluster must be a target.Store.
 	Reads bool
-	// Tiers is true if the cluster must be a *target.Malachi with a bucket.
-	Tiers bool
 	// Partitions is true if the cluster must be a target.Partitioned.
 	Partitions bool
 	// Transactions is true if the cluster must be a *target.Malachi or a target.Partitioned.
@@ -87,11 +85,8 @@ func All() []Workload {
 		{Name: "t5", Transactions: true, Run: many.inTransactions(0)},
 		{Name: "commit", Partitions: true, Restarts: true, Run: largeCommit{}.measure},
 		{Name: "commit-kill", Partitions: true, Restarts: true, Run: largeCommit{kills: true}.measure},
-		{Name: "steady", Reads: true, Tiers: true, Run: measureSteadyState},
 		{Name: "idle", Reads: true, Run: measureIdle},
-		{Name: "backlog", Reads: true, Restarts: true, Run: measureBacklog},
 		{Name: "rate", Reads: true, Run: measureDelivery},
-		{Name: "mixed", Reads: true, Tiers: true, Run: measureMixed},
 		{Name: "topics", Reads: true, Run: measureManyTopics},
 		{Name: "failover", Reads: true, Restarts: true, Run: measureFailover},
 		{Name: "keyed", Partitions: true, Run: measureKeyed},

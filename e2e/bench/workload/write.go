@@ -45,7 +45,6 @@ type writers struct {
 	cluster target.Cluster
 	topics  []string
 	senders []*sender
-	helpers []*target.Process // belong to the run, but are not servers under test
 }
 
 // open creates topics and connects the producers.
@@ -91,7 +90,7 @@ func (w *writers) warmUp(ctx context.Context, l load.Load) (err error) {
 }
 
 func (w *writers) measure(ctx context.Context, dir string, l load.Load) (report.Metrics, error) {
-	before, err := readUsage(dir, w.cluster.Nodes(), w.helpers)
+	before, err := readUsage(dir, w.cluster.Nodes())
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +98,7 @@ func (w *writers) measure(ctx context.Context, dir string, l load.Load) (report.
 	if err != nil {
 		return nil, err
 	}
-	after, err := readUsage(dir, w.cluster.Nodes(), w.helpers)
+	after, err := readUsage(dir, w.cluster.Nodes())
 	if err != nil {
 		return nil, err
 	}
