@@ -147,9 +147,9 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess) (err error) 
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close(context.WithoutCancel(ctx))) }()
-	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil {
+	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: sampleTopic}); err == nil {
 		// Otherwise an earlier run loaded it.
-		if _, err := produceHistory(ctx, c, generateSample(), 0, sampleRecords, nil, nil); err != nil {
+		if err := produceSample(ctx, c); err != nil {
 			return err
 		}
 	}
@@ -165,7 +165,7 @@ The topic %[1]q holds generated page views.
 
 Ctrl-C stops both. Objects as they appear:
 
-`, topic, o.malachi, filepath.Base(o.s3Server), s3Access, s3Secret, o.s3URL(), o.s3Address, s3Bucket)
+`, sampleTopic, o.malachi, filepath.Base(o.s3Server), s3Access, s3Secret, o.s3URL(), o.s3Address, s3Bucket)
 	return watchBucket(ctx, o.s3URL())
 }
 

@@ -31,7 +31,7 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 			if _, err := os.Stat(server); err != nil && os.Getenv("CI") != "true" {
 				t.Skipf("run make .tools/%s first", name)
 			}
-			cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "demo"), "s3", "-repo", "../..",
+			cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "demo"), "s3",
 				"-malachi", testhost.Binary(t), "-s3-server", server, "-data", data,
 				"-api", "127.0.0.1:0", "-s3-address", testport.Reserve(t, 1)[0])
 			log := &process.Log{}

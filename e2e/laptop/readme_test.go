@@ -29,6 +29,8 @@ func TestReadmeAndStartGuidesWork(t *testing.T) {
 		term.run(onPath + guide("topic-kinds.md").Join(t))
 		checkTerraform(term, readme.Language("terraform").Join(t))
 	})
+	term.in(".", "MAKEFLAGS=PICTURE=bin/burst.svg").run(block("make burst"), "exactly once")
+	term.run("cat bin/burst.svg", "</svg>")
 	term.serve(block("make run-s3"), ".seg", []string{"4040", "4041"}, func() {
 		term.run(guide("local-development.md").Containing("notes").Join(t), "SEALED")
 	})
