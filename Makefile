@@ -29,72 +29,65 @@ test test-long test-seeded check e2e modules: export RAPID_SEED = $(patsubst 0,1
 WITH_TOOLS = GODEBUG=$${GODEBUG:+$$GODEBUG,}environment=$$(.ci/environment)
 WITH_BROKER = TEST_MALACHI_BUILD=$$(go list -export -deps -f '{{.BuildID}}' ./cmd/malachi | git hash-object --stdin)
 
+# A comment of the form "## Group: text" lists a target here. Steps of the checks have none.
 .PHONY: help
-help: ## list the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':[^#]*## ' '{ printf "%-17s %s\n", $$1, $$2 }'
+help:
+	@for group in Run Build Test 'Find faults' Measure Maintain; do echo "$$group"; \
+	  awk -F ":[^#]*## $$group: " '/^[a-z0-9-]+:/ && NF == 2 { printf "  %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST); done
 
 .PHONY: build
-build: ## build bin/malachi
+build: ## Build: build bin/malachi
 	@mkdir -p bin
 	go build -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o bin/malachi ./cmd/malachi
 
 ICEBERG := cmd/malachi/iceberg
 .PHONY: iceberg
-iceberg: ## build bin/malachi-iceberg, which keeps topics as Iceberg tables
+iceberg: ## Build: build bin/malachi-iceberg, which keeps topics as Iceberg tables
 	@mkdir -p bin
 	go build -C $(ICEBERG) -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o ../../../bin/malachi-iceberg .
 
 .PHONY: iceberg-test
-iceberg-test: .tools/gotestsum $(if $(ALL),.tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog) ## test malachi-iceberg; ALL=1 adds MinIO, DuckDB, PyIceberg, Spark and a catalog (python3, Java 17, Maven)
+iceberg-test: .tools/gotestsum $(if $(ALL),.tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog) ## Test: test malachi-iceberg; ALL=1 adds MinIO, DuckDB, PyIceberg, Spark and a catalog (python3, Java 17, Maven)
 	export $(WITH_TOOLS) $(GC_ENV) && cd $(ICEBERG) && $(GO_TEST) $(if $(ALL),,-short) ./...
 
 .PHONY: run
-run: build ## run a broker on this machine: data in ./malachi-data, API and console on 127.0.0.1:4040
+run: build ## Run: run a broker on this machine: data in ./malachi-data, API and console on 127.0.0.1:4040
 	./bin/malachi dev --data malachi-data
 
 S3_SERVER ?= $(or $(shell command -v minio),.tools/versitygw)
 .PHONY: run-s3
-run-s3: build bin/demo $(filter .tools/%,$(S3_SERVER)) ## run a broker that uploads to a local S3 server (minio if on PATH, else versitygw), data in ./malachi-s3
+run-s3: build bin/demo $(filter .tools/%,$(S3_SERVER)) ## Run: run a broker that uploads to a local S3 server (minio if on PATH, else versitygw), data in ./malachi-s3
 	./bin/demo s3 -malachi ./bin/malachi -s3-server "$(S3_SERVER)"
 
 .PHONY: stack
-stack: build bin/collector .tools/minio ## run three brokers with access control, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
+stack: build bin/collector .tools/minio ## Run: run three brokers with access control, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
 	./deploy/stack.sh
 
 .PHONY: stack-test
-stack-test: build bin/collector .tools/minio ## test the stack on free ports, and all dashboards and alerts over OTLP and by scraping
+stack-test: build bin/collector .tools/minio ## Test: test the stack on free ports, and all dashboards and alerts over OTLP and by scraping
 	go test -count=1 -vet=off ./e2e/stack -args -stack
 	go test -count=1 -vet=off -timeout 20m -run '^TestDashboards$$' ./e2e/ops -args -programs="$$REPO_ROOT"/bin
 
 MDBOOK ?= .tools/mdbook
 .PHONY: docs
-docs: $(filter .tools/%,$(MDBOOK)) ## build the manual as a site with search, bin/site/index.html (micromamba, or MDBOOK=/path/to/mdbook)
+docs: $(filter .tools/%,$(MDBOOK)) ## Build: build the manual as a site with search, bin/site/index.html (micromamba, or MDBOOK=/path/to/mdbook)
 	rm -rf .cache/site
 	go run ./cmd/site .cache/site
 	"$(MDBOOK)" build docs 2>&1 | awk '{ print } /WARN/ { failed = 1 } END { exit failed }'
 	@echo "Open $$REPO_ROOT/bin/site/index.html in a browser."
 
 .PHONY: dashboards
-dashboards: ## generate deploy/grafana from deploy/dashboards
+dashboards: ## Maintain: generate deploy/grafana from deploy/dashboards
 	cd deploy && go run ./dashboards
-
-.PHONY: dashboard-pictures
-dashboard-pictures: ## draw the dashboards of a running stack into bin/pictures (npm, chromium): ARGS='--minutes 60'
-	npm install --prefix deploy/dashboards/draw --no-package-lock --no-audit --no-fund --loglevel=error
-	node deploy/dashboards/draw/draw.mjs $(ARGS)
 
 .PHONY: bin/collector
 bin/collector:
 	@mkdir -p bin
 	cd deploy && go build -o ../bin/collector ./collector
 
-.PHONY: demo
-demo: build bin/demo ## load this repository's history, kill the broker in the middle, restart it, compare every record
-	./bin/demo kill -malachi ./bin/malachi
-
-.PHONY: demo-tier
-demo-tier: build bin/demo ## move it all to a bucket, destroy the broker's disk, restore on an empty one, compare every record
-	./bin/demo tier -malachi ./bin/malachi
+.PHONY: burst
+burst: build bin/demo ## Run: send a burst to three brokers, and show how its topic splits; PICTURE=docs/burst.svg draws it
+	./bin/demo burst -malachi ./bin/malachi -picture '$(PICTURE)'
 
 .PHONY: bin/demo
 bin/demo:
@@ -104,15 +97,16 @@ bin/demo:
 # Terraform ignores a pre-release unless a configuration names it exactly, so -dev becomes build
 # metadata. The commit count gives each commit its own entry in a lock file.
 PROVIDER_VERSION := $(VERSION:-dev=+dev.$(shell git rev-list --count HEAD 2>/dev/null || echo 0))
+# Builds the Terraform provider into bin/plugins, for terraform init -plugin-dir.
 .PHONY: terraform-provider
-terraform-provider: ## build the Terraform provider into bin/plugins, for terraform init -plugin-dir
+terraform-provider:
 	rm -rf bin/plugins
 	go build -trimpath -ldflags "$(LDFLAGS_COMMIT)" \
 	  -o "bin/plugins/registry.terraform.io/malachilog/malachi/$(PROVIDER_VERSION)/$$(go env GOOS)_$$(go env GOARCH)/terraform-provider-malachi_v$(PROVIDER_VERSION)" \
 	  ./terraform/provider/cmd/terraform-provider-malachi
 
 .PHONY: terraform-install
-terraform-install: terraform-provider ## install the Terraform provider for this user, where a plain terraform init finds it
+terraform-install: terraform-provider ## Build: install the Terraform provider for this user, where a plain terraform init finds it
 	bin/plugins/*/*/*/*/*/terraform-provider-malachi_v* install
 
 # gotestsum prints only the output of failed tests. .ci/run sets TEST_REPORTS to find the slowest.
@@ -135,8 +129,8 @@ list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|
 .PHONY: test e2e
 test: PKGS = $(if $(ALL),./...,$(call list_e2e,-v))
 e2e: PKGS = $(call list_e2e)
-test: ## run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
-e2e: ## run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
+test: ## Test: run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
+e2e: ## Test: run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
 test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
 	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV),$(GC_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2 -timeout 60m) \
 	  $(if $(ALL),,-short) $(PKGS)
@@ -145,7 +139,7 @@ test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
 # So does each test of e2e/kafka, whose programs are slow. Those run one at a time, and -o lets them
 # share one binary. The slowest packages start first.
 .PHONY: test-long
-test-long: .tools/gotestsum precompile ## run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch, ONLY=./dir one package
+test-long: .tools/gotestsum precompile ## Test: run only the tests that make test and make e2e skip or shorten; SINCE=commit selects those that later changes touch, ONLY=./dir one package
 	go run ./e2e/inv/invcheck -long -since '$(SINCE)' | $(if $(ONLY),grep -F '$(ONLY) ' |) \
 	  awk '{ print !/e2e.(kafka|drill|upgrade)|terraform/, $$0 }' | sort | cut -c 3- | \
 	  sed '/^..e2e.kafka /s/|/)$$ -run=^(/g' | \
@@ -157,63 +151,67 @@ long-packages:
 	@go run ./e2e/inv/invcheck -long -since '$(SINCE)' | cut -d ' ' -f 1
 
 .PHONY: test-seeded
-test-seeded: .tools/gotestsum ## run only the tests that depend on SEED=n
+test-seeded: .tools/gotestsum ## Find faults: run only the tests that depend on SEED=n
 	go run ./e2e/inv/invcheck -seeded | xargs -L 1 -P 2 sh -c '$(GO_TEST) -count=1 "$$@"' sh
 
 MINUTES ?= 30
 .PHONY: hunt
-hunt: ## look for new faults with fresh seeds and fuzzing: MINUTES=30 SEARCHES='cluster properties fuzz scenarios chaos'
+hunt: ## Find faults: look for new faults with fresh seeds and fuzzing: MINUTES=30 SEARCHES='cluster properties fuzz scenarios chaos'
 	.ci/hunt $(MINUTES) $(SEARCHES)
 
+# Compiles all packages and their tests.
 .PHONY: precompile
-precompile: ## compile all packages and their tests
+precompile:
 	$(if $(RACE),$(RACE_ENV)) go list $(if $(RACE),-race) -export -test -deps $(PKGS) >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
 WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scale|scenarios|world)|upgrade)|services/(api/rpc|broker|cluster/bootstrap/discovery|cluster/membership|controlplane|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
-check: ## vet, and the tests that take seconds; unchanged packages are cached
+check: ## Test: vet, and the tests that take seconds; unchanged packages are cached
 	go vet ./...
 	go test -short $$(go list ./... | grep -vE 'malachi/($(WAITING))')
 
 .PHONY: fmt
-fmt: .tools/golangci-lint ## format the code, and wrap it at 120 columns
+fmt: .tools/golangci-lint ## Maintain: format the code, and wrap it at 120 columns
 	.tools/golangci-lint fmt
 
 .PHONY: lint
-lint: .tools/golangci-lint ## check format, vet and lint rules
+lint: .tools/golangci-lint ## Maintain: check format, vet and lint rules
 	.tools/golangci-lint run ./...
 	cd e2e/bench && ../../.tools/golangci-lint run ./...
 	cd $(ICEBERG) && ../../../.tools/golangci-lint run ./...
 	.tools/golangci-lint fmt --diff deploy tools/release
 
+# Lints the shell scripts (needs shellcheck).
 .PHONY: shellcheck
-shellcheck: ## lint the shell scripts (needs shellcheck)
+shellcheck:
 	git ls-files '*.sh' .ci | xargs shellcheck
 
+# Lints the GitHub workflow.
 .PHONY: actionlint
-actionlint: .tools/actionlint ## lint the GitHub workflow
+actionlint: .tools/actionlint
 	.tools/actionlint
 
 .PHONY: generate
-generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-openapiv2 .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/ and console/
+generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-openapiv2 .tools/protoc-gen-py tools/node_modules/.bin/buf ## Maintain: generate gen/ from proto/ and console/
 	tools/node_modules/.bin/buf lint
 	tools/node_modules/.bin/buf generate
 	$(MAKE) console-bundle
 
+# Fails if gen/ does not match its sources.
 .PHONY: checkgenerate
-checkgenerate: generate ## fail if gen/ does not match its sources
+checkgenerate: generate
 	@git diff --exit-code --stat -- gen proto && test -z "$$(git status --porcelain -- gen)" || { echo "gen/ is stale: run make generate"; exit 1; }
 
 .PHONY: bench
-bench: build ## measure against this machine's limits (minutes; figures go to docs/reference/measurements.md)
-	./bin/malachi bench suite
+bench: build ## Measure: measure against this machine's limits (minutes): ARGS='--only latency'
+	./bin/malachi bench suite $(ARGS)
 
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK_HOME ?= .tools/keycloak-$(KEYCLOAK_VERSION)
 .PHONY: keycloak-test
-keycloak-test: $(KEYCLOAK_HOME)/.built ## sign in at a real Keycloak on loopback (Java 17, Maven, npm; minutes)
+keycloak-test: $(KEYCLOAK_HOME)/.built ## Test: sign in at a real Keycloak on loopback (Java 17, Maven, npm; minutes)
 	KEYCLOAK_HOME="$(abspath $(KEYCLOAK_HOME))" go test -count=1 -timeout 15m -run TestKeycloak ./e2e/oidc
 
 $(KEYCLOAK_HOME)/.built:
@@ -221,8 +219,9 @@ $(KEYCLOAK_HOME)/.built:
 	cd $(@D) && tar -xzf *.tar.gz --strip-components=1 && rm *.tar.gz && bin/kc.sh build --db=dev-file
 	@touch $@
 
+# Runs examples/ and the quick starts of docs/develop/clients.md (python3, node, npm, chromium).
 .PHONY: quickstarts
-quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/develop/clients.md (python3, node, npm, chromium)
+quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages
 	PATH="$$REPO_ROOT/.tools:$$PATH" SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 ./e2e/clients
 
 # Reads the files of `malachi export` in its tests. Needs python3.
@@ -233,7 +232,7 @@ DUCKDB_VERSION := 2.0.0
 
 # No Mac or Windows machine is needed. Vet also compiles the tests.
 .PHONY: other-systems
-other-systems: .tools/sdk-python ## type-check everything for macOS, and the provider and the SDKs for Windows
+other-systems: .tools/sdk-python ## Test: type-check everything for macOS, and the provider and the SDKs for Windows
 	GOOS=darwin GOARCH=arm64 go vet ./...
 	GOOS=darwin GOARCH=arm64 go vet -C $(ICEBERG) ./...
 	GOOS=windows GOARCH=amd64 go build ./client ./client/tracing ./terraform/provider/...
@@ -241,21 +240,23 @@ other-systems: .tools/sdk-python ## type-check everything for macOS, and the pro
 	  $(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy-$$system --platform $$system sdk/python/src || exit; done
 
 .PHONY: laptop-test
-laptop-test: .tools/tofu ## run the README in zsh, from a source archive in a path with a space, and check a Windows clone (the README's ports; ALL=1 includes make test)
+laptop-test: .tools/tofu ## Test: run the README in zsh, from a source archive in a path with a space, and check a Windows clone (the README's ports; ALL=1 includes make test)
 	go test -count=1 -vet=off -timeout 90m -v $(if $(ALL),,-short) ./e2e/laptop -args -laptop
 
 include tools/tools.mk sdk/sdk.mk console/console.mk
 
+# Vets and tests the modules that are not part of the root one.
 .PHONY: modules
-modules: .tools/gotestsum ## vet and test the modules that are not part of the root one
+modules: .tools/gotestsum
 	cd e2e/bench && go vet ./... && $(GO_TEST) -count=1 ./...
 	cd deploy && go vet ./... && $(GO_TEST) -count=1 ./...
 	cd tools && go vet ./release && $(GO_TEST) -count=1 ./release
 
 TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd64
+DIST := dist
 .PHONY: release
-release: ## archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
-	cd tools && go run ./release -targets $(TARGETS) -out ../dist
+release: ## Build: archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
+	cd tools && go run ./release -targets $(TARGETS) -out "$(abspath $(DIST))"
 
 .PHONY: bin/benchpeers
 bin/benchpeers:
@@ -264,52 +265,52 @@ bin/benchpeers:
 # The tools of the targets and workloads that PLAN names. An empty plan runs all.
 PLAN ?=
 plan_needs = $(if $(findstring $(1),$(or $(PLAN),$(1))),.tools/$(2))
-PEER_TOOLS := $(call plan_needs,nats,nats-server) $(call plan_needs,kafka,kafka) $(call plan_needs,steady,versitygw) \
-  $(foreach workload,mixed lz4 zstd members trickle elastic,$(call plan_needs,$(workload),versitygw))
+PEER_TOOLS := $(call plan_needs,nats,nats-server) $(call plan_needs,kafka,kafka) \
+  $(foreach workload,lz4 zstd members trickle elastic,$(call plan_needs,$(workload),versitygw))
 .PHONY: benchpeers
-benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kafka, NATS and a bare quorum loop (Linux, an hour): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h DISK_CAP=150000000
+benchpeers: build bin/benchpeers $(PEER_TOOLS) ## Measure: compare three brokers with Kafka, NATS and a bare quorum loop (Linux, an hour): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h DISK_CAP=150000000
 	$(if $(DISK_CAP),e2e/bench/capped-disk.sh $(DISK_CAP)) bin/benchpeers -json bin/benchpeers$(DISK_CAP:%=-%).jsonl \
 	  -rounds $(or $(RUNS),3) $(ARGS) $(PLAN)
 
 NAME ?=
 .PHONY: drill
-drill: build ## drills with broker processes, the long ones too (root): NAME=Paused picks some
+drill: build ## Find faults: drills with broker processes, the long ones too (root): NAME=Paused picks some
 	LONG_DRILLS=1 go test -count=1 -timeout 30m -v -run 'Test$(NAME)' ./e2e/drill
 
 STEPS ?= 500
 .PHONY: sim
-sim: ## simulate replica sets: many seeds, or SEED=n STEPS=n with its trace
+sim: ## Find faults: simulate replica sets: many seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
 include e2e/sim/sim.mk e2e/containers/containers.mk
 
 .PHONY: zone-traffic
-zone-traffic: build ## count the bytes on the links between three zones (root, tc)
+zone-traffic: build ## Measure: count the bytes on the links between three zones (root, tc)
 	CI=true go test -count=1 -v -exec "'$$REPO_ROOT/e2e/drill/isolate.sh'" -run '^TestZoneTraffic$$' ./e2e/drill -args \
 	  -broker="$(abspath bin/malachi)" -zone-traffic
 
 DURATION ?= 3m
 .PHONY: chaos
-chaos: $(if $(BROKER),,build) $(if $(NO_S3),,.tools/versitygw) ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause NO_S3=1 BROKER=binary
+chaos: $(if $(BROKER),,build) $(if $(NO_S3),,.tools/versitygw) ## Find faults: random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause NO_S3=1 BROKER=binary
 	CI=true go test -count=1 -timeout 0 -v -exec "'$$REPO_ROOT/e2e/drill/isolate.sh'" -run '^TestChaos$$' ./e2e/drill -args \
 	  -broker="$(abspath $(or $(BROKER),bin/malachi))" -chaos.duration=$(DURATION) -chaos.seed=$(SEED) \
 	  -chaos.topology=$(TOPOLOGY) -chaos.faults=$(FAULTS) $(if $(NO_S3),-chaos.no-s3)
 
 .PHONY: soak
 soak: DURATION = 45m
-soak: .tools/minio ## run three brokers and MinIO under a mixed load, and fail if their resources or latency grow: DURATION=45m
+soak: .tools/minio ## Find faults: run three brokers and MinIO under a mixed load, and fail if their resources or latency grow: DURATION=45m
 	go test -count=1 -vet=off -timeout 0 -v -run '^TestSoak$$' ./e2e/soak -args -soak.duration=$(DURATION)
 
 FUZZTIME ?= 10s
 .PHONY: fuzz
-fuzz: ## run every fuzz target for FUZZTIME
+fuzz: ## Find faults: run every fuzz target for FUZZTIME
 	@set -e; git grep -oE '^func Fuzz\w+' -- '*_test.go' | while IFS=': ' read -r file _ name; do \
 	  echo "$${file%/*} $$name"; go test -C "$${file%/*}" -vet=off -run='^$$' -fuzz="^$$name\$$" -fuzztime=$(FUZZTIME); done
 
 .PHONY: invariants
-invariants: ## list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
+invariants: ## Test: list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
 	$(WITH_TOOLS) $(GC_ENV) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)'
 
 .PHONY: mutation-patches
-mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat
+mutation-patches: ## Maintain: regenerate every testdata/switches.patch after a rename, move or reformat
 	go run ./e2e/inv/invcheck -regenerate

@@ -2,8 +2,9 @@ module github.com/malachilog/malachi
 
 go 1.27.0
 
-// npm packages contain Go files.
+// npm packages contain Go files, and the site in bin can be rebuilt while ./... is expanded.
 ignore (
+	./bin
 	./console
 	./sdk
 )

@@ -13,7 +13,7 @@ list_inputs() {
   chaos | chaos-long) files_with e2e/drill && broker ;;
   quickstarts) files_with sdk examples e2e/clients e2e/conformance docs/develop/{clients,state}.md && broker ;;
   deployments)
-    files_with deploy tools sdk cmd/{demo,malachi/iceberg} e2e/{bench,stack} docs/{data/ingestion,reference/commands}.md &&
+    files_with deploy tools sdk cmd/malachi/iceberg e2e/{bench,stack} docs/{data/ingestion,reference/commands}.md &&
       broker && sources -C e2e/bench -test ./...
     ;;
   containers) files_with deploy tools e2e/containers cmd/malachi/iceberg docs/{start/install,kubernetes}.md && broker ;;

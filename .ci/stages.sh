@@ -214,7 +214,7 @@ stage_long() {
 
 stage_deployments() {
   deployment_programs
-  make modules demo demo-tier
+  make modules
   if [ -x .tools/minio ]; then make stack-test; fi
 }
 
@@ -235,6 +235,37 @@ stage_laptop() {
   need "the README's test" laptop_programs
   if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
   make laptop-test
+}
+
+# The targets that no other stage runs, each as briefly as it allows. Their figures mean nothing
+# here.
+stage_targets() {
+  need "the drills" fault_tools
+  need "the Keycloak test" package javac default-jdk-headless
+  need "the Keycloak test" package mvn maven
+  need "the soak" make .tools/minio
+  if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
+  make help iceberg check keycloak-test zone-traffic long-packages
+  make --dry-run sdk >/dev/null # other stages run its prerequisites
+  make test-seeded SEED=1
+  make hunt MINUTES=0 SEARCHES=scenarios SEED=1 NAME=KillEachBroker # make passes NAME to sim-scenarios
+  make sim SEED=1 STEPS=50
+  make scale NAME=Burst SEEDS=1
+  grep -m 1 '^[a-z]' e2e/sim/testdata/switches.txt >"$logs/switch"
+  make sim-mutations SEED=1 SWITCHES="$logs/switch"
+  make drill NAME=PausedBrokerYieldsToClone
+  make fuzz FUZZTIME=1x
+  make soak DURATION=20s
+  make bench ARGS='--only latency'
+  make benchpeers PLAN=w1:malachi,loop,nats RUNS=1 ARGS='-duration 1s -warmup 0s -settle 0s'
+  make benchsdk NAME=Throughput RUNS=1 RECORDS=1000
+  make bench-model ROWS='^gigabyte-writes$'
+  make release TARGETS="linux/$(go env GOARCH)" DIST="$logs/dist"
+  git clone --quiet . "$logs/clone"
+  make -C "$logs/clone" mutation-patches
+  # These rewrite files, and must find nothing to change.
+  make fmt console-fmt sdk-fmt dashboards
+  [ "$(hash_tree)" = "$tree" ] || { git status --short && false; }
 }
 
 stage_site() {

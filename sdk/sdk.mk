@@ -18,7 +18,7 @@ $(TS)/node_modules $(TS)/browser/servers/node_modules: %/node_modules: %/package
 	@touch $@
 
 .PHONY: sdk
-sdk: sdk-lint sdk-test conformance quickstarts ## lint, test and package the SDKs, then run the conformance suite and the quick starts (chromium, nginx)
+sdk: sdk-lint sdk-test conformance quickstarts ## Test: lint, test and package the SDKs, then run the conformance suite and the quick starts (chromium, nginx)
 
 # Compiles only after a change, so that concurrent targets do not replace each other's output.
 .PHONY: sdk-compile
@@ -27,21 +27,23 @@ $(TS)/dist/index.js: $(TS)/node_modules $(wildcard $(TS)/*.json $(TS)/src/*.ts g
 	cd $(TS) && npm run -s build
 
 .PHONY: sdk-packages
-sdk-packages: sdk-compile .tools/sdk-python ## build the npm package and the wheel into bin/sdk
+sdk-packages: sdk-compile .tools/sdk-python ## Build: build the npm package and the wheel into bin/sdk
 	PATH=$(PY_BIN):"$$PATH" sdk/package.sh '$(SDK_VERSION)' '$(SDK_OUT)'
 
+# Checks the npm package with Jest, attw and tsc, as CommonJS projects use it.
 .PHONY: sdk-package-check
-sdk-package-check: sdk-packages ## check the npm package with Jest, attw and tsc, as CommonJS projects use it
+sdk-package-check: sdk-packages
 	$(TS)/packaging/check.sh $(SDK_OUT)/malachilog-client-*.tgz
 
 .PHONY: sdk-fmt
-sdk-fmt: $(TS)/node_modules .tools/sdk-python ## format the SDKs and their examples
+sdk-fmt: $(TS)/node_modules .tools/sdk-python ## Maintain: format the SDKs and their examples
 	cd $(TS) && npm run -s format -- --write --log-level warn
 	$(RUFF) check -q --no-cache --fix-only $(PY_SOURCES)
 	$(RUFF) format -q --no-cache $(PY_SOURCES)
 
+# Lints and type-checks the SDKs, their tests, adapters and examples.
 .PHONY: sdk-lint
-sdk-lint: sdk-compile .tools/sdk-python ## lint and type-check the SDKs, their tests, adapters and examples
+sdk-lint: sdk-compile .tools/sdk-python
 	cd $(TS) && npm run -s format -- --check --log-level warn && $(TS_BIN)/tsc
 	$(TS_BIN)/eslint -c $(TS)/eslint.config.js $(TS) examples/typescript
 	$(RUFF) check --no-cache $(PY_SOURCES) e2e/schemas
@@ -57,27 +59,31 @@ bin/chat/main.mjs: $(TS)/dist/index.js $(wildcard $(CHAT)/*)
 run-chat sdk-test: export MALACHI_BIN ?= $(REPO_ROOT)/bin/malachi
 
 .PHONY: run-chat
-run-chat: build bin/chat/main.mjs ## run the example of docs/develop/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
+run-chat: build bin/chat/main.mjs ## Run: run the example of docs/develop/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
 	node bin/chat/main.mjs
 
+# Runs the SDKs' unit tests, simulations and transaction tests, and the browser clients (chromium,
+# firefox-esr, nginx).
 .PHONY: sdk-test
-sdk-test: build sdk-compile bin/chat/main.mjs .tools/sdk-python $(TS)/browser/servers/node_modules ## run the SDKs' unit tests, simulations and transaction tests, and the browser clients (chromium, firefox-esr, nginx)
+sdk-test: build sdk-compile bin/chat/main.mjs .tools/sdk-python $(TS)/browser/servers/node_modules
 	cd $(TS) && npm test -s && npm run -s test:browser
 	cd sdk/python && $(PY_BIN)/pytest -q --durations=3
 
+# Runs all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some.
 .PHONY: conformance
-conformance: .tools/gotestsum sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
+conformance: .tools/gotestsum sdk-packages
 	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
 .PHONY: sdk-compat
-sdk-compat: .tools/gotestsum sdk-packages ## run the SDKs against a broker of 0.7.0, and its SDKs against this broker
+sdk-compat: .tools/gotestsum sdk-packages ## Test: run the SDKs against a broker of 0.7.0, and its SDKs against this broker
 	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=a977fe51
 
+# Runs the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry.
 .PHONY: python-apps
-python-apps: .tools/gotestsum sdk-packages ## run the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry
+python-apps: .tools/gotestsum sdk-packages
 	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestPythonApps ./e2e/conformance -args -python-apps
 
 .PHONY: benchsdk
-benchsdk: sdk-packages ## compare the throughput and the busy handlers of the three SDKs on one broker (RUNS=5, RECORDS=200000, NAME=BusyHandlers)
+benchsdk: sdk-packages ## Measure: compare the throughput and the busy handlers of the three SDKs on one broker (RUNS=5, RECORDS=200000, NAME=BusyHandlers)
 	SDK_PACKAGES="$(abspath $(SDK_OUT))" go test -count=1 -timeout 30m -v -run 'Test($(or $(NAME),Throughput|BusyHandlers))' ./e2e/conformance \
 	  -args -runs=$(or $(RUNS),5) $(if $(RECORDS),-records=$(RECORDS)) -baseline="$(abspath $(BASELINE))"

@@ -124,8 +124,9 @@ KAFKA_PYTHON_VERSION := 3.0.13
 	  'confluent-kafka[avro,json,protobuf]==$(CONFLUENT_KAFKA_VERSION)' || { rm -rf $@; exit 1; }
 	@touch $@
 
+# Installs the programs that the tests of schemas run.
 .PHONY: schema-programs
-schema-programs: .tools/avro-java .tools/apicurio-java .tools/schema-python ## install the programs that the tests of schemas run
+schema-programs: .tools/avro-java .tools/apicurio-java .tools/schema-python
 
 KASKADE_VERSION := 5.1.0
 TEXTUAL_VERSION := 8.2.8
@@ -151,8 +152,9 @@ KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VE
 	@touch $@
 
 KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs kaskade sarama terraform-provider-kafka
+# Installs the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm).
 .PHONY: kafka-programs
-kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS)) ## install the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm)
+kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS))
 
 # Two readers of Iceberg tables. DuckDB's extensions exist only for some of its versions. Needs python3.
 ICEBERG_DUCKDB_VERSION := 1.5.5

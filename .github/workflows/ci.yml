@@ -59,6 +59,7 @@ jobs:
           - chaos-long
           - race
           - mutations
+          - targets
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}

@@ -64,7 +64,8 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	if got := run(".ci/run resume"); got != "generated long race sim" {
 		t.Errorf("resumed with %q", got)
 	}
-	const haveOwnCaches = "build build-race e2e iceberg laptop long mutations packages programs race site tables test "
+	const haveOwnCaches = "build build-race e2e iceberg laptop long mutations packages programs race site tables " +
+		"targets test "
 	for file, stages := range map[string]string{
 		"docs/page.md":            "",
 		"docs/develop/clients.md": "quickstarts",

@@ -20,8 +20,9 @@ container-programs: $(addprefix .tools/,busybox containers helm kube minio node)
 IMAGES := bin/containers
 BUILD_IMAGE := go run -C tools ./release -image-and-chart
 
+# Builds the images and charts of the container tests.
 .PHONY: container-images
-container-images: $(IMAGES)/current $(IMAGES)/0.7.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar ## build the images and charts of the container tests into bin/containers
+container-images: $(IMAGES)/current $(IMAGES)/0.7.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar
 
 # This file changes only when the image or the chart would.
 $(IMAGES)/current.inputs: build
@@ -54,7 +55,7 @@ explicit = $(if $(filter command line,$(origin $(1))),$($(1)))
 CONTAINER_TEST = go test -count=1 -vet=off -v -parallel 4 -timeout 20m $(if $(call explicit,NAME),-run '$(NAME)')
 
 .PHONY: kubernetes-test
-kubernetes-test: build container-images ## test the chart on the built-in node (root), or with KUBECONFIG=file LOAD_IMAGE='kind load image-archive'; NAME=regexp selects tests
+kubernetes-test: build container-images ## Test: test the chart on the built-in node (root), or with KUBECONFIG=file LOAD_IMAGE='kind load image-archive'; NAME=regexp selects tests
 ifeq ($(call explicit,KUBECONFIG),)
 kubernetes-test: container-programs
 	$(CONTAINER_TEST) -exec "'$$REPO_ROOT/e2e/containers/node.sh' kubernetes" ./e2e/containers/kubernetes
@@ -66,7 +67,7 @@ kubernetes-test: .tools/containers .tools/helm
 endif
 
 .PHONY: compose-test
-compose-test: build $(IMAGES)/current $(IMAGES)/tools.tar ## test the Compose file and the image on the built-in engine (root), or with DOCKER_HOST=unix:///var/run/docker.sock
+compose-test: build $(IMAGES)/current $(IMAGES)/tools.tar ## Test: test the Compose file and the image on the built-in engine (root), or with DOCKER_HOST=unix:///var/run/docker.sock
 ifeq ($(call explicit,DOCKER_HOST),)
 compose-test: container-programs
 	$(CONTAINER_TEST) -exec "'$$REPO_ROOT/e2e/containers/node.sh' docker" ./e2e/containers/compose

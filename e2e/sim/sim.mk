@@ -21,7 +21,7 @@ SIM_COVERED := services/{produce,transactions,tier}/... services/segments/{repli
 SIM_PROFILE := .cache/sim-coverage.out
 
 .PHONY: sim-cluster
-sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true STOCK=1
+sim-cluster: $(SIM_TOOLS) ## Find faults: simulate a whole cluster against its model: SEED=n SEEDS=200 STEPS=n, or SCRIPT=file; LOGS=true STOCK=1
 	@mkdir -p .cache
 	$(SIM_TEST) -coverpkg="$$(echo $(SIM_COVERED:%=./%) | tr ' ' ,)" -coverprofile=$(SIM_PROFILE) \
 	  -run '^Test$(if $(SCRIPT),Scripts,$(if $(SEEDS),(Seeds|.*RepeatsExactly),Seeds))$$' ./e2e/sim -args \
@@ -31,22 +31,22 @@ sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n 
 
 SWITCHES ?= e2e/sim/testdata/switches.txt
 .PHONY: sim-mutations
-sim-mutations: $(SIM_TOOLS) ## check that random seeds detect mutation switches (an hour): SEED=n SEEDS=500 SWITCHES=file
+sim-mutations: $(SIM_TOOLS) ## Find faults: check that random seeds detect mutation switches (an hour): SEED=n SEEDS=500 SWITCHES=file
 	rm -rf .cache/switches && go run ./e2e/inv/invcheck -overlay "$$REPO_ROOT"/.cache/switches
 	$(SIM_TEST) -overlay .cache/switches/overlay.json -run '^TestSeedsDetectMutations$$' ./e2e/sim -args \
 	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),500) -sim.steps=$(STEPS) -sim.switches="$(abspath $(SWITCHES))"
 
 .PHONY: sim-scenarios
-sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEED=n SEEDS=20 LOGS=true
+sim-scenarios: ## Find faults: run the scenarios on simulated clusters: NAME=Linearizable SEED=n SEEDS=20 LOGS=true
 	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scenarios -args -sim.seed=$(SEED) \
 	  -sim.seeds=$(or $(SEEDS),1) -sim.logs=$(or $(LOGS),false)
 
 .PHONY: scale
-scale: ## check splits, balance and growth on simulated clusters: NAME=regexp SEED=n SEEDS=3 LARGE=true LOGS=true
+scale: ## Find faults: check splits, balance and growth on simulated clusters: NAME=regexp SEED=n SEEDS=3 LARGE=true LOGS=true
 	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scale -args -sim.seed=$(patsubst 0,1,$(SEED)) \
 	  -sim.seeds=$(or $(SEEDS),3) -sim.large=$(or $(LARGE),false) -sim.logs=$(or $(LOGS),false)
 
 .PHONY: bench-model
-bench-model: .tools/exactgo ## measure a cluster on simulated hardware, in virtual time: ROWS=regexp SET='name=value ...'
+bench-model: .tools/exactgo ## Measure: measure a cluster on simulated hardware, in virtual time: ROWS=regexp SET='name=value ...'
 	@cd e2e/sim/hardware && $(EXACT_GO) test -vet=off -timeout 0 \
 	  -run '^TestTable$$' -args -model.rows='$(or $(value ROWS),.)' -model.set='$(SET)'
