@@ -23,7 +23,7 @@ const (
 	ReasonUnconfirmed     Reason = "unconfirmed"      // the open was not confirmed in time
 	ReasonDelete          Reason = "delete"           // the topic is being deleted
 	ReasonDrain           Reason = "drain"            // a replica's broker is draining
-	ReasonUnderReplicated Reason = "under-replicated" // the set is too small, and enough brokers are available
+	ReasonUnderReplicated Reason = "under-replicated" // it lacks a replica, and enough brokers are available
 	ReasonOperator        Reason = "operator"         // requested by an operator
 	ReasonFlush           Reason = "flush"            // a tiering flush
 	ReasonSplit           Reason = "split"            // the range is splitting

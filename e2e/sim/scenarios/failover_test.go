@@ -181,3 +181,27 @@ func TestRefusedBrokerExitsOnceItReachesAPeer(t *testing.T) {
 		u.end()
 	})
 }
+
+// The metadata lists the follower throughout, so only the primary knows that the segment has lost
+// it. No new segment could be placed during the failure, so the open one must keep taking writes.
+func TestOpenSegmentRegainsAFollowerWhoseDiskFailed(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		f.expectedErrors = []string{"simulated disk failure"}
+		f.setDefaults(&v1.PolicySettings{MinReplicas: new(int32(3))})
+		l := f.newLedger(topic, 1, "")
+		l.writeRounds(1)
+		follower := without(f.Brokers(), f.pickPrimary())[0]
+		follower.SetDiskFailing(true)
+		for range 4 {
+			l.writeRounds(1)
+			f.Sleep(5 * time.Second)
+		}
+		f.Kill(follower)
+		follower.SetDiskFailing(false)
+		f.start(follower)
+		l.writeRounds(1)
+		f.awaitSettled()
+		l.verifyAt(f)
+	})
+}

@@ -10,6 +10,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/api/rpc"
@@ -141,18 +142,18 @@ func (c *Coordinator) coordinatorClient(b storage.BrokerID) (intrav1connect.Coor
 // requestableReasons are the seal reasons that a request may give.
 var requestableReasons = []replication.Reason{
 	replication.ReasonSize, replication.ReasonAge, replication.ReasonPrimaryGone, replication.ReasonFenced,
-	replication.ReasonFailed,
+	replication.ReasonFailed, replication.ReasonUnderReplicated,
 	replication.ReasonNoQuorum, replication.ReasonDrain, replication.ReasonFlush,
 }
 
 // sealRequestInterval is the minimum time between seal requests for one segment.
 const sealRequestInterval = 500 * time.Millisecond
 
-// sealRequest identifies repeated requests. A request for age is repeated until its coordinator's
-// turn, so it must not suppress an urgent one.
+// sealRequest identifies repeated requests. One that the coordinator can decline is repeated for
+// long, so it must not suppress an urgent one.
 type sealRequest struct {
-	segment  storage.SegmentID
-	isForAge bool
+	segment storage.SegmentID
+	canWait bool
 }
 
 // RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated
@@ -160,7 +161,8 @@ type sealRequest struct {
 func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
 	lock := locks.Acquire(&c.mu)
 	defer lock.Release()
-	now, request := c.deps.Now(), sealRequest{segment: id, isForAge: why == replication.ReasonAge}
+	canWait := why == replication.ReasonAge || why == replication.ReasonUnderReplicated
+	now, request := c.deps.Now(), sealRequest{segment: id, canWait: canWait}
 	if now.Sub(c.sealRequestedAt[request]) < sealRequestInterval {
 		lock.Release()
 		return
@@ -215,6 +217,9 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 	if why == replication.ReasonAge && c.holdForTurn(id) {
 		return nil
 	}
+	if why == replication.ReasonUnderReplicated && !c.canRestoreReplicas(id.Range) {
+		return nil // the primary asks again
+	}
 	if why == replication.ReasonDrain { // the sender is stopping or full, which affects every range
 		c.avoidStopping(from)
 	}
@@ -226,6 +231,19 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 	}
 	c.startSeal(id, why)
 	return nil
+}
+
+// canRestoreReplicas reports whether the next segment of a range would have as many working
+// replicas as its open one lists. Otherwise a roll gains nothing, and could block a range that
+// still commits.
+func (c *Coordinator) canRestoreReplicas(id storage.RangeID) bool {
+	_, r, err := c.findActiveRange(id)
+	if err != nil || r.Open == nil {
+		return false
+	}
+	policy, next, err := c.chooseNextReplicas(r)
+	_, writable := placement.CountAvailable(next, c.brokersByID())
+	return err == nil && writable >= min(len(r.Open.Replicas), policy.ReplicationFactor)
 }
 
 // Server handles requests from other brokers. With repair.ResolveHandler, it implements

@@ -97,10 +97,24 @@ func (sh *shipper) openReplicas(ctx context.Context, feeds []*feed) {
 			err = follower.Open(call, feeds[i].p.open)
 			cancel()
 		}
-		if err != nil || time.Since(began) > openBudget {
+		if err != nil {
+			sh.logFailedOpen(ctx, feeds[i].p.id, err)
+			return
+		}
+		if time.Since(began) > openBudget {
 			return
 		}
 	}
+}
+
+// logFailedOpen explains at most once a minute why segments stay under-replicated.
+func (sh *shipper) logFailedOpen(ctx context.Context, id storage.SegmentID, err error) {
+	if ctx.Err() != nil || time.Since(sh.openFailedAt) < time.Minute {
+		return
+	}
+	sh.openFailedAt = time.Now()
+	sh.s.deps.Logger.WarnContext(ctx, "failed to open a replica on a follower; will retry",
+		"segment", id.String(), "follower", sh.link.To.String(), "error", err)
 }
 
 // sendBacklog sends one request with the next batches of the feeds whose turn it is.

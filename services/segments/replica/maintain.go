@@ -125,9 +125,9 @@ func (s *Service) hasPrimary(p *primary) bool {
 func (p *primary) hasDeadline() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, urgent, _ := p.machine.SealDue()
+	_, _, isSealDue := p.machine.SealDue()
 	hasWaitingAppends := len(p.waiters) > 0 || p.dedup.holding
 	hasBufferedBatches := len(p.recent) > 0 || len(p.tailCache.batches) > 0
 	diskMayHang := !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
-	return urgent || hasWaitingAppends || hasBufferedBatches || diskMayHang
+	return isSealDue || hasWaitingAppends || hasBufferedBatches || diskMayHang
 }

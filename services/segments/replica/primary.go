@@ -71,6 +71,7 @@ type primary struct {
 	// When the local disk stopped making progress, and when it began to reject appends. Zero while
 	// it is healthy.
 	stalledSince, rejectingSince time.Time
+	lost                         *lostFollower // the first, or nil
 }
 
 // wireKey is a segment's ID on the wire, in one piece of memory.
@@ -665,6 +666,7 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 		w.done(wire.Appended{}, fmt.Errorf("no quorum: %w", storage.ErrOutcomeUnknown))
 	}
 	p.maybeRequestSeal()
+	p.maybeReplaceFollower(now)
 }
 
 // sealRequestInterval is the minimum time between repeated failover requests.

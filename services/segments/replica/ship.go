@@ -43,6 +43,8 @@ type shipper struct {
 	wakeCatchUp chan struct{}
 	offline     atomic.Bool // a copy of backlog.Offline
 	requests    sync.Pool   // of *request
+	// openFailedAt is when a failed open was last logged. Only the single running probe uses it.
+	openFailedAt time.Time
 
 	mu             sync.Mutex // taken after a primary's mu
 	oldest, newest *feed      // of the queue of feeds with pending batches
@@ -320,6 +322,7 @@ func (f *feed) unlockAndApply(verdict replication.Verdict, end storage.End) {
 	case replication.VerdictGone:
 		p.machine.MarkFailed(f.to.link.To, f.Failure())
 		f.joinBacklog()
+		p.noteLostFollower(f.to.link.To, f.Failure())
 	}
 	p.trimRecent()
 	f.enqueueIfPending(true)
