@@ -67,6 +67,7 @@ func (s *Service) gatherTails(
 	b.tails = map[storage.SegmentID]tail{}
 	var open []*metadata.Segment
 	var from []storage.Offset
+	var unchanged []frontier.Position // according to their watches
 	for k := range n {
 		i := (first + k) % len(f.Positions)
 		if b.skips(t, f, i) {
@@ -77,12 +78,17 @@ func (s *Service) gatherTails(
 		if seg == nil {
 			continue
 		}
-		if end, ok := s.findWatchedEnd(seg, p.Offset, b); ok {
-			b.tails[seg.ID] = tail{end: end}
-		} else {
+		end, ok := s.findWatchedEnd(seg, p.Offset, b)
+		if !ok {
 			open, from = append(open, seg), append(from, p.Offset)
+			continue
+		}
+		b.tails[seg.ID] = tail{end: end}
+		if !b.opts.continuesReading() {
+			unchanged = append(unchanged, p)
 		}
 	}
+	open, from = s.addUnchanged(t, unchanged, open, from)
 	// For one segment, a plain read takes one call too.
 	if len(open) == 0 || (len(open) == 1 && !s.deps.Tails.IsStreamed(open[0])) {
 		return
@@ -107,6 +113,31 @@ func (s *Service) gatherTails(
 	}
 }
 
+// addUnchanged adds the positions whose primaries are asked anyway, if a stream has their ends. A
+// watch is half a round trip late, and the question takes another half to arrive. The records of
+// that time would otherwise wait for the next fetch, which takes two more round trips.
+func (s *Service) addUnchanged(
+	t *metadata.Topic, unchanged []frontier.Position, open []*metadata.Segment, from []storage.Offset,
+) ([]*metadata.Segment, []storage.Offset) {
+	if len(unchanged) == 0 {
+		return open, from
+	}
+	isAsked := map[storage.BrokerID]bool{}
+	for _, seg := range open {
+		isAsked[seg.Primary()] = true
+	}
+	for _, p := range unchanged {
+		if seg := findOpen(t, p); isAsked[seg.Primary()] && s.deps.Tails.IsStreamed(seg) {
+			open, from = append(open, seg), append(from, p.Offset)
+		}
+	}
+	return open, from
+}
+
+// continuesReading reports whether the caller is certain to get the records that a page leaves out:
+// a group member with its next poll, and a stream or a window with its next page.
+func (o *Options) continuesReading() bool { return o.Part.Cursor != nil || o.isStream || o.isFiller }
+
 // findWatchedEnd returns the end up to which a long poll can read a segment without calling its
 // primary. What arrives from now on is for the next pass, or each range could add a round trip.
 func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pageBuilder) (_ storage.End, ok bool) {
@@ -115,10 +146,9 @@ func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pa
 		return 0, false
 	case !s.deps.Replicas.Grown(seg, at):
 		return storage.EndBefore(at), true
-	case b.opts.Part.Cursor == nil && !b.opts.isStream && !b.opts.isFiller:
-		// The watch can lack the newest writes. A group member gets them with its next poll, and a
-		// stream or a window with its next page. Other callers may fetch only once, so they get
-		// either nothing of a range, or all of it.
+	case !b.opts.continuesReading():
+		// The watch can lack the newest writes. This caller may fetch only once, so it gets either
+		// nothing of a range, or all of it.
 		return 0, false
 	}
 	return s.deps.Tails.FindLocalEnd(seg, at)

@@ -24,6 +24,8 @@ type primaries struct {
 	onlyEnds bool
 	hung     storage.BrokerID
 	isLocal  bool // this broker watches every range, and follows it
+	// onlyGrown, if not nil, is the only segment whose new end its stream has pushed.
+	onlyGrown *metadata.Segment
 }
 
 func newPrimaries(t *testing.T) (*primaries, *Service) {
@@ -68,7 +70,11 @@ func (p *primaries) ReadTails(
 	return ends, batches
 }
 
-func (*primaries) IsStreamed(*metadata.Segment) bool { return false }
+func (p *primaries) IsStreamed(*metadata.Segment) bool { return p.onlyGrown != nil }
+
+func (p *primaries) Grown(seg *metadata.Segment, at storage.Offset) bool {
+	return p.fakes.Grown(seg, at) && (p.onlyGrown == nil || seg.ID == p.onlyGrown.ID)
+}
 
 func (p *primaries) FindLocalEnd(_ *metadata.Segment, from storage.Offset) (storage.End, bool) {
 	return p.committed, p.isLocal && p.committed.Holds(from)
@@ -108,6 +114,15 @@ func TestOnlyTheLongPollOfAGroupTakesItsEndsFromWatches(t *testing.T) {
 			t.Errorf("%s: got %d records in %d rounds and %d reads (%v), want %d in %d rounds",
 				name, n, p.rounds, p.reads, err, 3*remoteRanges, c.rounds)
 		}
+	}
+}
+
+func TestLongPollTakesAllRecordsOfAPrimaryThatItAsks(t *testing.T) {
+	p, s := newPrimaries(t)
+	p.onlyGrown, s.deps.Replicas = p.topic.Owners()[0].Open, p
+	page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 60_000})
+	if n, want := len(page.GetRecords()), 3*remoteRanges/2; n != want || p.rounds != 1 {
+		t.Errorf("got %d records in %d rounds (%v), want the %d of one primary in one round", n, p.rounds, err, want)
 	}
 }
 
