@@ -96,7 +96,8 @@ type backEdges struct {
 
 	// Bound by wireAPI and wireKafka.
 
-	// pages finds the offset of a time for tiered storage, and purges its windows for an erasure.
+	// pages finds committed ends and the offset of a time for tiered storage, and purges its
+	// windows for an erasure.
 	pages backedge.Ref[fetch.Service]
 	// appender writes erase markers and checkpoints for compaction, and finds a key's partitions.
 	appender backedge.Ref[produce.Service]
@@ -157,7 +158,7 @@ func (e *backEdges) readSegment(
 }
 
 func (e *backEdges) readCommittedEnd(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
-	return e.router.Get().Committed(ctx, seg)
+	return e.pages.Get().ReadCommittedEnd(ctx, seg)
 }
 
 func (e *backEdges) readServedEnds(ctx context.Context, open []*metadata.Segment) backup.Ends {

@@ -92,7 +92,7 @@ func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, pag
 	b := &backwardReader{
 		s:          s,
 		topic:      t,
-		replicas:   s.chooseReplicas(page.ticket),
+		replicas:   s.acrossRolls(s.chooseReplicas(page.ticket)),
 		mayMatchIn: page.scanner.MayMatchIn,
 		cursorKey:  end.Key,
 	}

@@ -102,17 +102,28 @@ func (s *Service) confirmFailure(
 }
 
 // readEnd returns the end of a range, confirmed by a quorum of its replicas.
-func (s *Service) readEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
+func (s *Service) readEnd(ctx context.Context, from Replicas, r *metadata.Range) (storage.End, error) {
 	if r.Open == nil {
 		return r.SealedEnd, nil
 	}
-	end, err := s.deps.Replicas.Latest(ctx, r.Open)
+	end, err := from.Latest(ctx, r.Open)
 	return end, s.asBlockedError(r, err)
 }
 
-// checkEnd returns BEYOND_END if position p of f is past its range's end. seen may come from the
-// cache or a deposed primary, so the end is reread before the position is rejected.
+// checkEnd is checkWithinEnd for a reader that has reached seen. If its position proves to be valid
+// but further on, its range counts as blocked, and the next attempt has the new metadata.
 func (s *Service) checkEnd(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, seen storage.End,
+) error {
+	if err := s.checkWithinEnd(ctx, t, f, p, seen); err != nil || storage.EndBefore(p.Offset) <= seen {
+		return err
+	}
+	return s.asBlockedError(t.Range(p.Range), storage.ErrStaleRoute)
+}
+
+// checkWithinEnd returns BEYOND_END if position p of f is past its range's end. seen may come from
+// the cache or a deposed primary, so the end is reread before the position is rejected.
+func (s *Service) checkWithinEnd(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, seen storage.End,
 ) error {
 	if storage.EndBefore(p.Offset) <= seen {
@@ -126,11 +137,11 @@ func (s *Service) checkEnd(
 	if r == nil {
 		return metadata.ErrNotApplied
 	}
-	end, err := s.readEnd(ctx, r)
-	if err != nil {
+	end, err := s.readEnd(ctx, s.acrossRolls(s.deps.Replicas), r)
+	if err != nil || storage.EndBefore(p.Offset) <= end {
 		return err
 	}
-	if storage.EndBefore(p.Offset) <= end || r.Restored {
+	if r.Restored {
 		return s.asBlockedError(r, storage.ErrStaleRoute) // the next attempt has the new metadata
 	}
 	nearest := frontier.Frontier{Topic: t.UID, Positions: slices.Clone(f.Positions), Since: f.Since, Key: f.Key}

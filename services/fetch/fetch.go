@@ -148,6 +148,7 @@ type Service struct {
 	catchUpSlots *slots.Pool   // limits the scans of tokens: see needsTurn
 	searched     searchCache
 	windows      *windowSet
+	stuck        stuckTopics
 }
 
 // New returns the service.
@@ -499,7 +500,7 @@ func (s *Service) atTail(ctx context.Context, t *metadata.Topic, f *frontier.Fro
 		if r == nil {
 			return frontier.ErrUnknownRange
 		}
-		end, err := s.readEnd(ctx, r)
+		end, err := s.readEnd(ctx, s.deps.Replicas, r)
 		if err == nil && (storage.EndBefore(p.Offset) != end || r.State != metadata.RangeActive) {
 			return errBeforeTail
 		}

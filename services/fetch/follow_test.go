@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -18,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -286,4 +288,37 @@ func TestFeedWhoseKeysAreAllBlockedSendsNoPage(t *testing.T) {
 			t.Errorf("got %v after %v, want a retryable error after one grace period", err, took)
 		}
 	})
+}
+
+func TestKeysWaitOnlyOnceForASealThatDoesNotCome(t *testing.T) {
+	fromLatest, fromLast := followRequest("", "a", "b", "c"), followRequest("", "a", "b", "c")
+	fromLatest.Start, fromLast.Last = &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}, 1
+	for _, req := range []*v1.FollowRequest{fromLatest, fromLast} {
+		synctest.Test(t, func(t *testing.T) {
+			s, k := newKeyedTopic(t, 256)
+			allowKeysFeeds(s)
+			s.deps.Replicas = fencedReplicas{k}
+			began := time.Now()
+			err := s.followKeys(t.Context(), req, func(*v1.FollowResponse) error { return nil })
+			if took := time.Since(began); !rpc.Retryable(err) || took != blockedGrace {
+				t.Errorf("%v: got %v after %v, want a retryable error after one grace period", req, err, took)
+			}
+		})
+	}
+}
+
+// fencedReplicas have primaries that no longer serve their segments.
+type fencedReplicas struct{ Replicas }
+
+func (fencedReplicas) Latest(context.Context, *metadata.Segment) (storage.End, error) {
+	return 0, storage.ErrStaleRoute
+}
+
+func TestEventsOfSeveralKeysAreABadRequestBelowTheirLevel(t *testing.T) {
+	s, _ := newKeyedTopic(t, 1)
+	s.deps.CheckLevel = func(context.Context, storage.Level) error { return storage.ErrConflict }
+	err := (&keysEventFeed{s, followRequest("", "a", "b")}).Stream(t.Context(), nil)
+	if got := rpc.ChooseHTTPStatus(http.Header{}, err); got != http.StatusBadRequest {
+		t.Errorf("got the status %d for %v, want 400", got, err)
+	}
 }

@@ -111,11 +111,11 @@ func (s *Service) CheckOffsets(
 		end := r.SealedEnd
 		if r.Open != nil {
 			var err error
-			if end, err = s.deps.Replicas.Committed(ctx, r.Open); err != nil {
+			if end, err = s.ReadCommittedEnd(ctx, r.Open); err != nil {
 				return s.asBlockedError(r, err)
 			}
 		}
-		if err := s.checkEnd(ctx, t, &f, &p, end); err != nil {
+		if err := s.checkWithinEnd(ctx, t, &f, &p, end); err != nil {
 			return err
 		}
 	}

@@ -110,7 +110,7 @@ func (s *Service) latestFrontier(
 	}
 	return f, askRanges(len(open), func(i int) error {
 		p := &f.Positions[open[i]]
-		end, err := s.readEnd(ctx, t.Range(p.Range))
+		end, err := s.readEnd(ctx, s.acrossRolls(s.deps.Replicas), t.Range(p.Range))
 		p.Offset = end.Next()
 		return err
 	})
@@ -174,6 +174,9 @@ func (s *Service) seekSegments(
 		}
 		if seg.State == metadata.SegmentOpen {
 			end, err := s.deps.Replicas.Committed(ctx, seg)
+			if sealed := s.awaitSeal(ctx, seg, err); sealed != nil {
+				return s.seekSegments(ctx, t, []*metadata.Segment{sealed}, p, at)
+			}
 			if err != nil {
 				return false, err
 			}

@@ -74,7 +74,7 @@ func (s *Service) ScanRange(
 func (s *Service) readScanEnd(ctx context.Context, r *metadata.Range) (storage.End, error) {
 	limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), scanEndTimeout)
 	defer cancel()
-	end, err := s.readEnd(limited, r)
+	end, err := s.readEnd(limited, s.deps.Replicas, r)
 	if err != nil && limited.Err() != nil {
 		err = s.asBlockedError(r, storage.ErrUnavailable)
 	}

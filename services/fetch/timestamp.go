@@ -98,7 +98,7 @@ func (ts *timeSearch) run(ctx context.Context) error {
 			return err
 		}
 		if seg.State == metadata.SegmentOpen {
-			committed, err := ts.s.deps.Replicas.Committed(ctx, seg)
+			committed, err := ts.s.ReadCommittedEnd(ctx, seg)
 			if err != nil {
 				return err
 			}
@@ -165,8 +165,24 @@ func (ts *timeSearch) readPage(ctx context.Context, end storage.End) error {
 		return nil
 	case errors.Is(err, errNotApplied), err == nil && next == from.Offset:
 		return pause.For(ctx, applyPollInterval)
+	case err != nil && ts.passRoll(ctx, err):
+		return nil
 	}
 	return cmp.Or(err, ctx.Err())
+}
+
+// passRoll reports whether a read has failed because of a roll, and then updates the topic so that
+// the next read finds the sealed segment.
+func (ts *timeSearch) passRoll(ctx context.Context, failure error) bool {
+	r := ts.topic.Range(ts.r.ID)
+	if r == nil || r.Open == nil || ts.s.awaitSeal(ctx, r.Open, failure) == nil {
+		return false
+	}
+	t, err := ts.s.findLatest(ts.topic)
+	if err == nil {
+		ts.topic = t
+	}
+	return err == nil
 }
 
 // Add implements Sink. It takes the offsets before the first match.

@@ -154,7 +154,7 @@ type Deps struct {
 	) (bool, error)
 	// Close requests that an open segment be sealed. It is idempotent and does not block.
 	Close func(storage.SegmentID)
-	// Committed returns an open segment's committed end.
+	// Committed is fetch.Service.ReadCommittedEnd.
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
 	// ReadServedEnds and ReadTransactions are those of backup.Deps.
 	ReadServedEnds   func(context.Context, []*metadata.Segment) backup.Ends
