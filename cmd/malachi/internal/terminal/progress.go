@@ -4,8 +4,11 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
 	"sync"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -16,10 +19,15 @@ const (
 )
 
 // ShowProgress displays text periodically until stop is called. It does nothing if w is not a
-// terminal.
+// terminal, and is silent while the process is a background job.
 func ShowProgress(w io.Writer, text func() string) (stop func()) {
 	if !Is(w) {
 		return func() {}
+	}
+	draw := func(line string) {
+		if !isBackgroundJob(w) {
+			fmt.Fprint(w, ClearLine, line)
+		}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var printer sync.WaitGroup
@@ -29,9 +37,9 @@ func ShowProgress(w io.Writer, text func() string) (stop func()) {
 		for {
 			select {
 			case <-tick.C:
-				fmt.Fprint(w, ClearLine, Escape(text()))
+				draw(Escape(text()))
 			case <-ctx.Done():
-				fmt.Fprint(w, ClearLine)
+				draw("")
 				return
 			}
 		}
@@ -40,4 +48,14 @@ func ShowProgress(w io.Writer, text func() string) (stop func()) {
 		cancel()
 		printer.Wait()
 	}
+}
+
+// isBackgroundJob reports whether w is this process's terminal, and another job has it.
+func isBackgroundJob(w io.Writer) bool {
+	file, ok := w.(*os.File)
+	if !ok {
+		return false
+	}
+	foreground, err := unix.IoctlGetInt(int(file.Fd()), unix.TIOCGPGRP)
+	return err == nil && foreground != unix.Getpgrp()
 }
