@@ -19,11 +19,26 @@ trap 'exit 0' INT TERM
 soon() { # retry a command until it succeeds
   for _ in $(seq 300); do
     "$@" >/dev/null 2>&1 && return
+    for pid in $pids; do
+      kill -0 "$pid" 2>/dev/null || { echo "a program of the stack has exited; see the logs in $data" >&2 && exit 1; }
+    done
     sleep 0.2
   done
   echo "timed out waiting for: $*; see the logs in $data" >&2
   exit 1
 }
+
+# Another server on one of these ports would answer in place of the stack's own.
+require_free() { # PORT VARIABLE
+  if (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; then
+    echo "port $1 is in use: stop that program, or set $2" >&2
+    exit 1
+  fi
+}
+for offset in 0 1 100 101 200 201; do require_free $((api + offset)) API_PORT; done
+require_free "$s3" S3_PORT
+for offset in 0 1; do require_free $((otlp - offset)) OTLP_PORT; done
+if command -v prometheus >/dev/null; then require_free "$prometheus" PROMETHEUS_PORT; fi
 
 mkdir -p "$data/buckets/malachi"
 MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off MINIO_BROWSER=off \
