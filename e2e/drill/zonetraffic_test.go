@@ -26,13 +26,10 @@ func TestZoneTraffic(t *testing.T) {
 	}
 	w := newNetwork(t, []string{"a", "b", "c"})
 	w.startBrokers()
-	if got := w.measureCrossings(""); got < 4.5 {
-		t.Fatalf("%v: without a zone, each byte crossed only %.2f times", errNoFault, got)
-	}
 	// On a busy machine, followers lag and reads fall back to the primary.
 	testwait.NoError(t, "a round with local reads", func() error {
-		if got := w.measureCrossings("auto"); got > 3 {
-			return fmt.Errorf("each byte crossed %.2f times", got)
+		if got := w.measureCrossings(); got < 2.67 || got > 3 {
+			return fmt.Errorf("each byte crossed %.2f times, want 2.67 to 3", got)
 		}
 		return nil
 	})
@@ -40,8 +37,8 @@ func TestZoneTraffic(t *testing.T) {
 
 // measureCrossings runs a keyed producer and a tailing consumer in each zone, and returns the bytes
 // on the links per stored byte. Each client uses only its zone's broker, because the links of this
-// process are not counted. A group would get some records from that broker even without a zone.
-func (w *network) measureCrossings(hint string) float64 {
+// process are not counted.
+func (w *network) measureCrossings() float64 {
 	const perZone, size = 96, 256 << 10
 	topic, total := rand.Text(), perZone*len(w.zones)
 	testcluster.Call(w.t, w.c.client().Admin().CreateTopic,
@@ -54,7 +51,7 @@ func (w *network) measureCrossings(hint string) float64 {
 	clients, ctx := errgroup.WithContext(w.t.Context())
 	for _, b := range w.c.nodes {
 		c := testcluster.OpenClient(w.t, client.Config{
-			Servers: []string{b.URL()}, DisableDiscovery: true, Zone: hint, Compression: client.CompressionNone,
+			Servers: []string{b.URL()}, DisableDiscovery: true, Zone: "auto", Compression: client.CompressionNone,
 		})
 		clients.Go(func() (err error) {
 			for i := 0; i < perZone && err == nil; i++ {
@@ -83,6 +80,6 @@ func (w *network) measureCrossings(hint string) float64 {
 		w.t.Fatal(err)
 	}
 	got := float64(w.readCounters(links).Bytes-before) / float64(total*size)
-	w.t.Logf("zone %q: %.3f bytes between zones per stored byte", hint, got)
+	w.t.Logf("%.3f bytes between zones per stored byte", got)
 	return got
 }
