@@ -64,6 +64,7 @@ var limitChoices = map[string]string{
 	"bucket.chunk-bytes":   "1024 4096",
 	"bucket.cache-bytes":   "262144",
 	"bucket.scrub-seconds": "60",
+	"fold.cached-entries":  "30",
 	"fold.page-entries":    "3 4",
 
 	"metadata.chunk-bytes":      "500",

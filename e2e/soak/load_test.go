@@ -31,8 +31,21 @@ type load struct {
 	writes, deliveries latencies
 	native, kafka      ledger
 
-	finished, failed   atomic.Bool
-	repeating, reading sync.WaitGroup
+	// The visitors stop before the writers, because some of them wait for the next record.
+	writers, visitors workloads
+	reading           sync.WaitGroup
+	failed            atomic.Bool
+}
+
+// workloads are repeated until they are stopped together.
+type workloads struct {
+	isStopped atomic.Bool
+	running   sync.WaitGroup
+}
+
+func (w *workloads) stop() {
+	w.isStopped.Store(true)
+	w.running.Wait()
 }
 
 func (s *soak) startLoad() *load {
@@ -44,25 +57,29 @@ func (s *soak) startLoad() *load {
 	}
 	s.t.Cleanup(func() { // the test's context has ended
 		kafka.Close()
-		l.repeating.Wait()
+		l.visitors.stop()
+		l.writers.stop()
 		l.reading.Wait()
 	})
 	l.reading.Go(func() { l.report("the native group", l.readNative(s.t.Context())) })
 	l.reading.Go(func() { l.report("the Kafka group", l.readKafka(s.t.Context(), kafka)) })
-	l.repeat("native writes", 100*time.Millisecond, func(ctx context.Context, round uint64) error {
+	l.repeat(&l.writers, "native writes", 100*time.Millisecond, func(ctx context.Context, round uint64) error {
 		defer l.writes.addSince(time.Now())
 		return s.client.Produce(ctx, nativeTopic, l.native.makeRound(round)...)
 	})
-	l.repeat("Kafka writes", 400*time.Millisecond, func(ctx context.Context, round uint64) error {
+	l.repeat(&l.writers, "Kafka writes", 400*time.Millisecond, func(ctx context.Context, round uint64) error {
 		var records []*kgo.Record
 		for _, r := range l.kafka.makeRound(round) {
 			records = append(records, kgo.KeySliceRecord(r.Key, r.Value))
 		}
 		return kafka.ProduceSync(ctx, records...).FirstErr()
 	})
-	l.repeat("transactions and lookups", time.Second, l.transactAndLookUp)
-	l.repeat("replays", 4*time.Second, l.replay)
-	l.repeat("temporary topics", 5*time.Second, l.useTemporaryTopic)
+	l.repeat(&l.visitors, "transactions and lookups", time.Second, l.transactAndLookUp)
+	l.repeat(&l.visitors, "replays", 4*time.Second, l.replay)
+	l.repeat(&l.visitors, "temporary topics", 5*time.Second, l.useTemporaryTopic)
+	l.repeat(&l.visitors, "temporary groups", 5*time.Second, l.useTemporaryGroup)
+	l.repeat(&l.visitors, "temporary Kafka groups", 10*time.Second, l.useTemporaryKafkaGroup)
+	l.repeat(&l.visitors, "feeds", time.Second, l.openFeeds)
 	return l
 }
 
@@ -73,12 +90,14 @@ func (l *load) report(name string, err error) {
 	}
 }
 
-func (l *load) repeat(name string, interval time.Duration, step func(ctx context.Context, round uint64) error) {
-	l.repeating.Go(func() {
+func (l *load) repeat(
+	in *workloads, name string, interval time.Duration, step func(ctx context.Context, round uint64) error,
+) {
+	in.running.Go(func() {
 		tick := time.NewTicker(interval)
 		defer tick.Stop()
 		var err error
-		for round := uint64(0); err == nil && !l.finished.Load(); round++ {
+		for round := uint64(0); err == nil && !in.isStopped.Load(); round++ {
 			ctx, cancel := context.WithTimeout(l.t.Context(), stepTimeout)
 			err = errors.Join(step(ctx, round), ctx.Err())
 			cancel()
@@ -90,8 +109,8 @@ func (l *load) repeat(name string, interval time.Duration, step func(ctx context
 
 // finish stops the writes, and waits until both groups have read every record.
 func (l *load) finish() {
-	l.finished.Store(true)
-	l.repeating.Wait()
+	l.visitors.stop()
+	l.writers.stop()
 	testwait.Until(l.t, "the groups have read every record", func() bool {
 		return l.failed.Load() || (l.native.isRead() && l.kafka.isRead())
 	})

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
@@ -84,7 +85,7 @@ func (s *soak) report() {
 			course = append(course, findQuantile(part, 0.5))
 		}
 		middle, last, err := Judge(one.samples, one.allowed)
-		s.t.Logf("%-30s %12.1f %12.1f  %.0f", name, middle, last, course)
+		s.t.Logf("%-30s %12.1f %12.1f  %.1f", name, middle, last, course)
 		if err != nil && isJudged {
 			s.t.Errorf("%s: got %v, want no error", name, err)
 		}
@@ -107,6 +108,8 @@ func (s *soak) saveProfiles(third int) {
 
 // start returns a cluster in which everything that is bounded reaches its bound early.
 func start(t *testing.T) *soak {
+	// The cache of metadata pages would otherwise fill for six hours, and look like a leak.
+	t.Setenv(sizes.Variable, "fold.cached-entries=2048")
 	minio := objecttest.StartMinIO(t)
 	minio.Environment(t)
 	bucket := minio.BucketURL(t)
@@ -151,7 +154,7 @@ func (s *soak) sampleCluster() {
 			s.readPage(b, "/debug/pprof/heap?gc=1")
 		}
 		metrics, of := s.readPage(b, "/metrics"), fmt.Sprint(", broker ", b.Number)
-		s.add("heap, MiB"+of, findMetric(metrics, "go_memstats_heap_alloc_bytes")/mib, Tolerance{0.1, 4})
+		s.add("heap, MiB"+of, findMetric(metrics, "go_memstats_heap_alloc_bytes")/mib, Tolerance{0, 4})
 		s.add("goroutines"+of, findMetric(metrics, "go_goroutines"), Tolerance{0.05, 10})
 		s.add("descriptors"+of, findMetric(metrics, "process_open_fds"), Tolerance{0.05, 10})
 		s.add("disk, MiB"+of, measureDirectory(b.Data)/mib, Tolerance{0.1, 16}) // one journal file

@@ -46,7 +46,7 @@ func (s *backwardScans) note(seg *metadata.Segment, now time.Time) int {
 		this.steps = min(after.steps+1, maxObjectsBehind)
 	}
 	s.visits.Put(segmentStart{seg.ID.Range, seg.Base}, this)
-	if s.visits.Len() > maxVisits {
+	for s.visits.Len() > maxVisits || now.Sub(s.visits.Oldest().at) >= stepTimeout {
 		s.visits.RemoveOldest()
 	}
 	return int(min(int64(1)<<this.steps/4, maxObjectsBehind))

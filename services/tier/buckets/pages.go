@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/internal/panics"
+	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/coldread"
@@ -25,13 +26,14 @@ import (
 const (
 	// pageTimeout limits the download of a page.
 	pageTimeout = 30 * time.Second
-	// maxCachedEntries bounds the page cache to about 21 MB.
-	maxCachedEntries = 128 * page.MaxEntries
 	// cachedPageOverhead is the cost of a cached page's key and bookkeeping, in entries.
 	cachedPageOverhead = 8
 	// maxBadPages bounds the list of missing and corrupt pages.
 	maxBadPages = 1000
 )
+
+// maxCachedEntries bounds the page cache to about 21 MB.
+var maxCachedEntries = sizes.Get("fold.cached-entries", 128*page.MaxEntries)
 
 // ReadPage downloads and verifies a page from any bucket, without the cache. url is used only in
 // errors. Errors: *page.Error (missing, corrupt or foreign), *coldread.UnreachableError, which
