@@ -490,13 +490,20 @@ func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 	if end, err := f.router.Latest(t.Context(), seg); err != nil || end != 1 {
 		t.Fatal(end, err)
 	}
+	f.down.Store(true)
+	g.down.Store(true)
+	if err := p.ConfirmQuorum(t.Context(), id); !errors.Is(err, storage.ErrUnavailable) {
+		t.Fatalf("without followers: got %v, want ErrUnavailable", err)
+	}
 	for _, b := range []*node{f, g} {
+		b.down.Store(false)
 		if _, err := b.Fence(t.Context(), id, nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := p.ConfirmQuorum(t.Context(), id); !errors.Is(err, storage.ErrUnavailable) {
-		t.Fatalf("a primary whose followers are fenced knows the tail: %v", err)
+	// A reader waits for the seal after this error.
+	if err := p.ConfirmQuorum(t.Context(), id); !errors.Is(err, storage.ErrStaleRoute) {
+		t.Fatalf("with fenced followers: got %v, want ErrStaleRoute", err)
 	}
 	c.expectSealRequest(seg)
 }

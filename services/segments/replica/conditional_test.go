@@ -60,7 +60,7 @@ func TestConditionSeesConcurrentAppendsAndFences(t *testing.T) {
 			follower.Fence(t.Context(), id, nil)
 		}
 	})
-	if !errors.Is(err, storage.ErrUnavailable) && !errors.Is(err, storage.ErrFenced) {
+	if !errors.Is(err, storage.ErrStaleRoute) && !errors.Is(err, storage.ErrFenced) {
 		t.Errorf("a deposed primary responded: %v, %v", res, err)
 	}
 }

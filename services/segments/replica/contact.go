@@ -27,7 +27,8 @@ type round struct {
 
 // ConfirmQuorum returns nil once a quorum of replicas has responded to a probe that started after
 // this call. The local committed end then covers every earlier acknowledgement. Errors: those of
-// Committed, and storage.ErrUnavailable without a quorum.
+// Committed, storage.ErrStaleRoute if a seal has reached a follower first, and otherwise
+// storage.ErrUnavailable without a quorum.
 func (s *Service) ConfirmQuorum(ctx context.Context, id storage.SegmentID) error {
 	if _, err := s.Committed(id); err != nil {
 		return err
@@ -92,12 +93,15 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	if p.s.deps.Store.Failed() == nil {
 		accepting++
 	}
-	accepting += p.countAccepting(ctx, quorum-accepting)
+	followers, isSealing := p.countAccepting(ctx, quorum-accepting)
+	accepting += followers
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
 	case p.fenced: // another primary may have taken over
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
+	case accepting < quorum && isSealing: // a seal fences all replicas concurrently
+		return fmt.Errorf("segment %s is being sealed: %w", p.id, storage.ErrStaleRoute)
 	case accepting < quorum:
 		return fmt.Errorf("segment %s: %d replicas responded, %d are needed: %w",
 			p.id, accepting, quorum, storage.ErrUnavailable)
@@ -106,13 +110,18 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 }
 
 // countAccepting probes followers until wanted of them accept appends, and returns how many do.
-// Those known to be unreachable are asked only if the others are too few.
-func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int) {
-	results, pending := make(chan bool, len(p.feeds)), 0
+// Those known to be unreachable are asked only if the others are too few. isSealing means that a
+// follower has refused because it is fenced or sealed.
+func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int, isSealing bool) {
+	results, pending := make(chan intrav1.Refusal, len(p.feeds)), 0
 	ask := func(f *feed) {
 		if p.s.work.Start(func(context.Context) {
 			a, err := f.to.link.Call(ctx, wire.ShipTimeout, &intrav1.SegmentAppend{Segment: &p.key.segment})
-			results <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
+			if err != nil {
+				results <- intrav1.Refusal_REFUSAL_UNAVAILABLE
+				return
+			}
+			results <- a[0].GetRefusal()
 		}) {
 			pending++
 		}
@@ -136,9 +145,13 @@ func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int
 			break
 		}
 		pending--
-		if <-results {
+		refusal := <-results
+		if refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
 			accepting++
 		}
+		if refusal == intrav1.Refusal_REFUSAL_FENCED || refusal == intrav1.Refusal_REFUSAL_SEALED {
+			isSealing = true
+		}
 	}
-	return accepting
+	return accepting, isSealing
 }
