@@ -82,16 +82,16 @@ func (s *Service) awaitSeal(ctx context.Context, open *metadata.Segment, failure
 		if err != nil {
 			return nil
 		}
-		if seg := t.Segment(open.ID); seg != nil && seg.State != metadata.SegmentOpen {
-			return seg
+		if hasEnded(t, open.ID) {
+			return t.Segment(open.ID) // nil if it has been folded or removed since
 		}
-		if s.stuck.has(uid) {
+		if s.stuck.has(t) {
 			return nil
 		}
 		select {
 		case <-changed:
 		case <-timeout.C:
-			s.stuck.add(uid)
+			s.stuck.add(open.ID)
 			return nil
 		case <-ctx.Done():
 			return nil
@@ -99,29 +99,44 @@ func (s *Service) awaitSeal(ctx context.Context, open *metadata.Segment, failure
 	}
 }
 
-// stuckPause is how long a topic counts as stuck.
+// hasEnded reports whether a topic has had a segment, and it is no longer open. The topic can be
+// older than the segment.
+func hasEnded(t *metadata.Topic, id storage.SegmentID) bool {
+	r := t.Range(id.Range)
+	return r != nil && id.Seq < r.NextSegment && (r.Open == nil || r.Open.ID != id)
+}
+
+// stuckPause is the longest time for which a topic counts as stuck.
 const stuckPause = 10 * time.Second
 
-// stuckTopics are those in which a call has recently waited for a seal in vain. No other wait
-// begins there, or a call about many blocked ranges would wait for each in turn.
+// stuckTopics are those in which a call has recently waited in vain for a seal that is still
+// missing. No other wait begins there, or a call about many blocked ranges would wait for each in
+// turn.
 type stuckTopics struct {
 	mu    sync.Mutex
-	since map[storage.TopicUID]time.Time
+	waits map[storage.TopicUID]failedWait
 }
 
-func (s *stuckTopics) add(uid storage.TopicUID) {
+type failedWait struct {
+	segment storage.SegmentID
+	at      time.Time
+}
+
+func (w failedWait) isExpired() bool { return time.Since(w.at) >= stuckPause }
+
+func (s *stuckTopics) add(id storage.SegmentID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.since == nil {
-		s.since = map[storage.TopicUID]time.Time{}
+	if s.waits == nil {
+		s.waits = map[storage.TopicUID]failedWait{}
 	}
-	maps.DeleteFunc(s.since, func(_ storage.TopicUID, at time.Time) bool { return time.Since(at) >= stuckPause })
-	s.since[uid] = time.Now()
+	maps.DeleteFunc(s.waits, func(_ storage.TopicUID, w failedWait) bool { return w.isExpired() })
+	s.waits[id.Range.Topic] = failedWait{segment: id, at: time.Now()}
 }
 
-func (s *stuckTopics) has(uid storage.TopicUID) bool {
+func (s *stuckTopics) has(t *metadata.Topic) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	at, ok := s.since[uid]
-	return ok && time.Since(at) < stuckPause
+	w, ok := s.waits[t.UID]
+	return ok && !w.isExpired() && !hasEnded(t, w.segment)
 }

@@ -165,17 +165,17 @@ func (ts *timeSearch) readPage(ctx context.Context, end storage.End) error {
 		return nil
 	case errors.Is(err, errNotApplied), err == nil && next == from.Offset:
 		return pause.For(ctx, applyPollInterval)
-	case err != nil && ts.passRoll(ctx, err):
+	case err != nil && ts.passRoll(ctx, next, err):
 		return nil
 	}
 	return cmp.Or(err, ctx.Err())
 }
 
-// passRoll reports whether a read has failed because of a roll, and then updates the topic so that
-// the next read finds the sealed segment.
-func (ts *timeSearch) passRoll(ctx context.Context, failure error) bool {
-	r := ts.topic.Range(ts.r.ID)
-	if r == nil || r.Open == nil || ts.s.awaitSeal(ctx, r.Open, failure) == nil {
+// passRoll reports whether the read of an offset has failed because of a roll, and then updates the
+// topic so that the next read finds the sealed segment.
+func (ts *timeSearch) passRoll(ctx context.Context, at storage.Offset, failure error) bool {
+	open := findOpen(ts.topic, frontier.Position{Range: ts.r.ID, Offset: at})
+	if open == nil || ts.s.awaitSeal(ctx, open, failure) == nil {
 		return false
 	}
 	t, err := ts.s.findLatest(ts.topic)

@@ -2,6 +2,7 @@ package scenarios
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,8 @@ import (
 	"connectrpc.com/connect/v2"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
@@ -26,7 +29,9 @@ func TestReadsWithoutRetriesOutlastSegmentRolls(t *testing.T) {
 		var readers sync.WaitGroup
 		var calls atomic.Int64
 		for _, b := range f.Brokers() {
-			for name, read := range listReadsOfEnds(f.connectTo(b)) {
+			reads := listReadsOfEnds(f.connectTo(b))
+			reads["a partial commit"] = f.prepareCommitBeyondEnd(b)
+			for name, read := range reads {
 				readers.Go(func() {
 					for pause.For(ctx, 3*time.Millisecond) == nil {
 						if err := read(f.ctx); err != nil {
@@ -48,6 +53,45 @@ func TestReadsWithoutRetriesOutlastSegmentRolls(t *testing.T) {
 			f.t.Error("got no successful read, want some")
 		}
 	})
+}
+
+// The first flush starts a roll, and the later ones meet it.
+func TestFlushesWithoutRetriesOutlastASegmentRoll(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		f.newLedger(topic, 1, "").writeRounds(1)
+		var flushes sync.WaitGroup
+		for range 50 {
+			for _, b := range f.Brokers() {
+				admin := malachiv1connect.NewAdminServiceClient(f.connectTo(b))
+				flushes.Go(func() {
+					if _, err := admin.FlushTopic(f.ctx, &v1.FlushTopicRequest{Topic: topic}); err != nil {
+						f.report(fmt.Errorf("a flush at %s: %w", b.Name, err))
+					}
+				})
+			}
+			f.Sleep(time.Millisecond)
+		}
+		flushes.Wait()
+	})
+}
+
+// prepareCommitBeyondEnd returns a call that succeeds if a partial commit is refused for its
+// offset. Unlike a valid commit, it asks the primary again each time.
+func (f *fixture) prepareCommitBeyondEnd(b *world.Broker) func(context.Context) error {
+	groups, name := malachiv1connect.NewGroupServiceClient(f.connectTo(b)), "at-"+b.Name
+	joined, err := groups.Join(f.ctx, &v1.JoinRequest{Topic: topic, Group: name, SessionMs: 300_000})
+	f.must(err)
+	return func(ctx context.Context) error {
+		_, err := groups.Commit(ctx, &v1.CommitRequest{
+			Topic: topic, Group: name, Member: joined.GetMember(), Cursor: joined.GetCursor(),
+			Delivered: []*v1.Delivered{{Offset: 1 << 20}},
+		})
+		if e := client.AsError("commit", err); e == nil || e.Reason != v1.Reason_BEYOND_END {
+			return errors.Join(errors.New("the commit was not refused with BEYOND_END"), err)
+		}
+		return nil
+	}
 }
 
 // listReadsOfEnds returns calls that ask a primary about its open segment.

@@ -234,8 +234,8 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 }
 
 // canRestoreReplicas reports whether the next segment of a range would have as many working
-// replicas as its open one lists. Otherwise a roll gains nothing, and could block a range that
-// still commits.
+// replicas as its open one lists. A roll onto fewer replicas gains little, and could block a range
+// that still commits.
 func (c *Coordinator) canRestoreReplicas(id storage.RangeID) bool {
 	_, r, err := c.findActiveRange(id)
 	if err != nil || r.Open == nil {
