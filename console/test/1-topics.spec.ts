@@ -67,10 +67,10 @@ test("topics are searched, sorted, resized and deleted", async ({ ui, page, clus
   await expect(ui.button("Produce")).toBeHidden();
 
   await page.goForward();
-  await page
-    .getByRole("row", { name: /^sort\.a/ })
-    .getByRole("button", { name: "Undelete" })
-    .click();
+  const undelete = page.getByRole("row", { name: /^sort\.a/ }).getByRole("button", { name: "Undelete" });
+  await undelete.scrollIntoViewIfNeeded();
+  await ui.inspect("deleted-topics");
+  await undelete.click();
   await ui.button("Undelete topic").click();
   await expect(page.getByRole("dialog")).toContainText("The topic is undeleted as sort.a.");
   await ui.button("Done").click();

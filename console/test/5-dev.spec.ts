@@ -20,6 +20,7 @@ import { existsSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { visibleName } from "../src/lib/format";
 import { firstPort, makeDataDir, program, testEnv } from "./cluster";
+import { Console } from "./fixtures";
 
 const kafka = `127.${randomInt(1, 255)}.${randomInt(255)}.9:${firstPort + 5}`;
 
@@ -326,7 +327,7 @@ devTest("transactions are listed, and ended only by the roles that may", async (
     await expect(rows.getByRole("button")).toHaveText(offered);
   }
   await expect(rows.getByRole("link")).toHaveAttribute("href", "#/groups/orders/team%2Fapp");
-  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/transactions.png` });
+  await new Console(page, { url, adminKey: "" }).inspect("transactions");
 
   // The confirmation is for the transaction that was shown, even if the ID has begun another.
   await button("Give up").click();
