@@ -59,6 +59,7 @@ func burstDemo(ctx context.Context, o options) (err error) {
 
 The topic %q has one range, and gets %d records a second. A range splits once it has
 exceeded split_records_per_second for a minute. That setting is %d here, and 100000 by default.
+The minute starts again if the topic gets another coordinator, as often happens in a new cluster.
 
 `, cluster.node.API, burstTopic, burstRate, splitRate)
 
