@@ -39,12 +39,13 @@ func countFolded(t *testing.T, c *client.Client) uint64 {
 	return status.GetFoldedSegments()
 }
 
-func checkFoldedTopic(t *testing.T, c *client.Client) {
+func checkFoldedTopic(t *testing.T, c *client.Client, restored bool) {
 	t.Helper()
 	if got, first := read(t, c, "folded", client.Earliest()); got != foldedRecords || first != 0 {
 		t.Errorf("folded holds %d records from %d on, want %d", got, first, foldedRecords)
 	}
-	if n := countFolded(t, c); n < 4 {
+	// The adoption that follows a restore unfolds the segments that it copies.
+	if n := countFolded(t, c); n < 4 && !restored {
 		t.Errorf("%d segments are folded, want at least 4", n)
 	}
 }

@@ -334,7 +334,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			}
 			if before.Level >= 5 {
 				checkContains(t, "vnodes", describeVnodes(t, c), before.Vnodes)
-				checkFoldedTopic(t, c)
+				checkFoldedTopic(t, c, false)
 			}
 			checkLaterFormats(t, b, c, before, false)
 			b.Stop()
@@ -376,7 +376,7 @@ func restoreFrozenBucket(t *testing.T, version string) {
 		checkElasticTopic(t, c, elasticRecords)
 	}
 	if before.Level >= 5 {
-		checkFoldedTopic(t, c)
+		checkFoldedTopic(t, c, true)
 	}
 	if before.Level >= declaredLevel {
 		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
