@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/gather"
 )
 
 const (
@@ -23,8 +24,10 @@ const (
 	tailInterval  = time.Millisecond
 	handovers     = 10
 	groupsAtATime = 8
-	// commitsAtATime yields about 500 commits per second.
-	commitsAtATime = 2
+	// commitsAtATime yields about 500 commits per second, because each waits for others.
+	commitsAtATime = 25
+	// commitTarget allows 20 ms beyond that wait.
+	commitTarget = gather.MaxWait + 20*time.Millisecond
 )
 
 // groupsTarget measures tail latency, commit latency and rebalance time.
@@ -243,7 +246,8 @@ func commitRow(ctx context.Context, c *client.Client) (Row, error) {
 		return Row{}, err
 	}
 	slices.Sort(took)
-	r := newRow("a commit, one of 10,000 groups, p99", quantile(took, 99), "ms", 20, 1, true)
+	r := newRow("a commit, one of 10,000 groups, p99", quantile(took, 99), "ms",
+		float64(commitTarget.Milliseconds()), 1, true)
 	r.Note = fmt.Sprintf("%d at a time; p50 %.1f ms", commitsAtATime, quantile(took, 50))
 	return r, nil
 }
