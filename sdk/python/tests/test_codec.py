@@ -84,7 +84,7 @@ def test_a_truncated_page_is_refused_as_by_the_generated_code() -> None:
     for end in range(len(data)):
         try:
             FetchResponse.from_binary(data[:end])
-        except (ValueError, EOFError):
+        except ValueError, EOFError:
             with pytest.raises((ValueError, EOFError)):
                 FetchedPage.from_binary(data[:end])
 

@@ -3,16 +3,13 @@
 import contextlib
 import os
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from ._errors import MalachiError
 from ._runtime import Runtime
 from ._wait import Cancel, When
 
-T = TypeVar("T")
 
-
-class Ahead(Generic[T]):
+class Ahead[T]:
     """A read that starts before it is needed. If it fails, its owner just reads again."""
 
     def __init__(self, runtime: Runtime, read: Callable[[Cancel], Awaitable[T | None]]) -> None:

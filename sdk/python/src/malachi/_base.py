@@ -11,7 +11,7 @@ from connectrpc.request import RequestContext
 
 from ._brokers import Brokers
 from ._conditional import ConditionalWriter
-from ._connection import Connection, Request, Response
+from ._connection import Connection
 from ._credential import Credential, CredentialCache
 from ._errors import MalachiError, check_callbacks, check_range, check_type, invalid
 from ._http import Transport
@@ -86,7 +86,7 @@ class BaseClient:
         self._transactor = Transactor(self._connection, tracer)
         self._add_services(Failover(self._connection))
 
-    def _add_services(self, failover: "Failover") -> None:
+    def _add_services(self, failover: Failover) -> None:
         raise NotImplementedError
 
 
@@ -117,7 +117,9 @@ class Failover:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def _call(self, request: Request, ctx: RequestContext[Request, Response]) -> Coroutine[Any, Any, Response]:
+    def _call[Request, Response](
+        self, request: Request, ctx: RequestContext[Request, Response]
+    ) -> Coroutine[Any, Any, Response]:
         timeout = None if ctx.timeout_ms is None else max(ctx.timeout_ms, 1) / 1000
         return self._connection.call(
             ctx.method,
@@ -129,20 +131,22 @@ class Failover:
             headers={k: v for k, v in ctx.request_headers.items() if not k.startswith(("content-", "connect-"))},
         )
 
-    def intercept_unary_sync(
+    def intercept_unary_sync[Request, Response](
         self, _next: object, request: Request, ctx: RequestContext[Request, Response], /
     ) -> Response:
         return run(self._call(request, ctx))
 
-    async def intercept_unary(
+    async def intercept_unary[Request, Response](
         self, _next: object, request: Request, ctx: RequestContext[Request, Response], /
     ) -> Response:
         return await self._call(request, ctx)
 
-    def intercept_server_stream_sync(self, _next: Callable[..., Iterator[Response]], *_: object) -> Iterator[Response]:
+    def intercept_server_stream_sync[Response](
+        self, _next: Callable[..., Iterator[Response]], *_: object
+    ) -> Iterator[Response]:
         _refuse_stream()
 
-    def intercept_server_stream(
+    def intercept_server_stream[Response](
         self, _next: Callable[..., AsyncIterator[Response]], *_: object
     ) -> AsyncIterator[Response]:
         _refuse_stream()

@@ -4,7 +4,7 @@ import itertools
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from connectrpc.code import Code
 from connectrpc.method import IdempotencyLevel, MethodInfo, StreamType
@@ -24,9 +24,6 @@ from .v1.common_pb import Reason
 from .v1.fetch_pb import GetCursorResponse
 from .v1.produce_pb import GetRoutesRequest, GetRoutesResponse
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 _CLUSTER_HEADER = "malachi-cluster"
 _ZONE_HEADER = "malachi-zone"
 _DISCOVER_HEADER, _SERVERS_HEADER = "malachi-discover", "malachi-servers"
@@ -35,7 +32,9 @@ _CONTENT_TYPE = "application/proto"
 _QUIET_RETRY_SECONDS = 5
 
 
-def method(service: str, name: str, request: type[Request], response: type[Response]) -> MethodInfo[Request, Response]:
+def method[Request, Response](
+    service: str, name: str, request: type[Request], response: type[Response]
+) -> MethodInfo[Request, Response]:
     """Describe a unary method of `malachi.v1`. The generated clients do not export theirs."""
     return MethodInfo(
         service_name=f"malachi.v1.{service}",
@@ -81,7 +80,7 @@ class Connection:
         # The first cluster ID seen. It goes with every call, and other clusters refuse those.
         self._cluster: str | None = None
 
-    async def call(
+    async def call[Request, Response](
         self,
         info: MethodInfo[Request, Response],
         request: Request,
@@ -271,7 +270,7 @@ class Connection:
         return await self._transport.post(broker.url, path, {**headers, **protocol}, body, timeout, cancel)
 
 
-def _encode(info: MethodInfo[Request, Any], request: Request) -> bytes:
+def _encode[Request](info: MethodInfo[Request, Any], request: Request) -> bytes:
     check_type("the request", request, info.input, info.input.__name__)
     try:
         return cast(Message[Any], request).to_binary()
@@ -279,7 +278,7 @@ def _encode(info: MethodInfo[Request, Any], request: Request) -> bytes:
         raise invalid(str(error)) from error
 
 
-def _decode(info: MethodInfo[Any, Response], body: bytes) -> Response:
+def _decode[Response](info: MethodInfo[Any, Response], body: bytes) -> Response:
     try:
         return cast(Response, cast(type[Message[Any]], info.output).from_binary(body))
     except (ValueError, EOFError) as error:

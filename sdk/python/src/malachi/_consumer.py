@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import ClassVar, Generic, Literal, TypeAlias, TypeVar
+from typing import ClassVar, Literal, TypeAlias
 
 from connectrpc.code import Code
 from protobuf import Oneof
@@ -32,10 +32,9 @@ _FETCH = method("FetchService", "Fetch", FetchRequest, FetchedPage)
 # The long poll is short because a hung broker is noticed only once a poll is overdue.
 POLL_WAIT_MS = 1000
 
-Start: TypeAlias = Literal["earliest", "latest"] | datetime
+# Not a type statement, because programs may inspect this public alias at run time.
+Start: TypeAlias = Literal["earliest", "latest"] | datetime  # noqa: UP040
 """The oldest retained record, new records only, or an append time."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -46,7 +45,7 @@ class Page:
     """The position after these records."""
 
 
-class Restarting(Generic[T]):
+class Restarting[T]:
     """An iterable with a new generator for every loop.
 
     Python cannot tell a generator that the loop's body raised. A second loop over the same one
@@ -60,7 +59,7 @@ class Restarting(Generic[T]):
         return self._start()
 
 
-class AsyncRestarting(Generic[T]):
+class AsyncRestarting[T]:
     """`Restarting` for `async for`."""
 
     def __init__(self, start: Callable[[], AsyncIterator[T]]) -> None:

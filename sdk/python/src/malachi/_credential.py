@@ -12,7 +12,8 @@ from ._process import reset_after_fork
 from ._runtime import Expired, NotAwaitedError, Runtime
 from ._wait import Cancel
 
-Credential: TypeAlias = str | Callable[[], str] | Callable[[], Awaitable[str]]
+# Not a type statement, because programs may inspect this public alias at run time.
+Credential: TypeAlias = str | Callable[[], str] | Callable[[], Awaitable[str]]  # noqa: UP040
 """An API key or token, or a function that returns one.
 
 The function is called for the first request, and again after a broker has rejected its last result.
@@ -86,7 +87,7 @@ class CredentialCache:
         future = await self._runtime.offload(source, "malachi-credential", time.monotonic() + self._timeout, cancel)
         try:
             return await self._runtime.resolve(future.result(), self._timeout)
-        except (Expired, NotAwaitedError):
+        except Expired, NotAwaitedError:
             raise
         except MalachiError as error:
             raise error.with_outcome(unknown=False) from error.__cause__

@@ -1,7 +1,5 @@
 """The error type, and the rules that say which errors are retried."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

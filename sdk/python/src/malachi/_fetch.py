@@ -1,7 +1,6 @@
 """The reads that the client and both kinds of consumer share."""
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from connectrpc.code import Code
 
@@ -27,7 +26,7 @@ _READ_LAST = method("FetchService", "ReadLast", ReadLastRequest, ReadLastRespons
 # The page size for a broker that ignores filters.
 _MAX_COUNT = 1000
 
-OnGap: TypeAlias = Callable[[Gap], object] | None
+type OnGap = Callable[[Gap], object] | None
 
 
 async def get_cursor(

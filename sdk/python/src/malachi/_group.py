@@ -6,7 +6,7 @@ import math
 import sys
 import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
-from typing import Self, TypeVar
+from typing import Self
 
 from ._base import AsyncClientBase, SyncClientBase
 from ._consumer import AsyncRestarting, Restarting
@@ -17,8 +17,6 @@ from ._member import Shape
 from ._pipeline import ProcessHandler, process_pages
 from ._records import Record
 from ._runtime import run
-
-T = TypeVar("T")
 
 _RECORD, _PAGE = Shape(1), Shape(sys.maxsize)
 
@@ -83,7 +81,7 @@ class GroupConsumer(BaseGroupConsumer):
     def __exit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
         run(self._close(cause))
 
-    def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> Iterator[T]:
+    def _run[T](self, shape: Shape, present: Callable[[list[Record]], T]) -> Iterator[T]:
         loop, cause = object(), None
         run(self._begin_loop(loop))
         try:
@@ -184,14 +182,14 @@ class AsyncGroupConsumer(BaseGroupConsumer):
     async def __aexit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
         await self._close(cause)
 
-    def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
+    def _run[T](self, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
         loop = object()
         iterator = self._iterate(loop, shape, present)
         # asyncio finalizes the generator too late for a commit that directly follows the loop.
         weakref.finalize(iterator, self._drop_delivery, loop).atexit = False
         return iterator
 
-    async def _iterate(self, loop: object, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
+    async def _iterate[T](self, loop: object, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
         await self._wait_for_leave()
         await self._begin_loop(loop)
         cause = None

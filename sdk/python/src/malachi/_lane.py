@@ -13,7 +13,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 _MAX_IN_FLIGHT = 8
 # After a batch that was sent ahead has failed, this many are sent one at a time.
@@ -33,12 +33,8 @@ class Fault(Protocol):
     def retry_delay(self) -> float: ...
 
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Fault)
-
-
 @dataclass(slots=True)
-class Outcome(Generic[T, F]):
+class Outcome[T, F: Fault]:
     """The result of an item. Once it is final, an item without a fault is stored."""
 
     item: T
@@ -49,7 +45,7 @@ class Outcome(Generic[T, F]):
 
 
 @dataclass
-class Send(Generic[T]):
+class Send[T]:
     """Send one request, unless `send_ahead` has returned it, and report its result to `finish`."""
 
     sequence: int
@@ -71,7 +67,7 @@ class Evidence:
 
 
 @dataclass
-class Expire(Generic[T]):
+class Expire[T]:
     """These items ran out of time before their first attempt."""
 
     items: list[T]
@@ -83,7 +79,7 @@ class Wait:
 
 
 @dataclass
-class _Batch(Generic[T, F]):
+class _Batch[T, F: Fault]:
     sequence: int
     opened_at: float
     deadline: float
@@ -113,7 +109,7 @@ class _Batch(Generic[T, F]):
         return dropped
 
 
-class Lane(Generic[T, F]):
+class Lane[T, F: Fault]:
     def __init__(self, *, max_bytes: int, max_records: int, timeout: float, backoff: Callable[[int], float]) -> None:
         self._max_bytes = max_bytes
         self._max_records = max_records

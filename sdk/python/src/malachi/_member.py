@@ -15,14 +15,11 @@ Requests only ever carry the flushed position.
 import enum
 import math
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeAlias, TypeVar
 
 from ._scheduler import KEYSPACE, Scheduler, Slice, Task, interleave, overlaps
 from ._search import CrashSearch, Precaution
 
-T = TypeVar("T")
-
-Place: TypeAlias = tuple[Slice, int]
+type Place = tuple[Slice, int]
 """The slice of a record's range, and the offset after the record."""
 
 # A member that is not polling has no other way to learn of a rebalance.
@@ -70,7 +67,7 @@ class Mark:
     # Records after this position are consumed, but the broker did not say where they are stored.
     short: bool = False
 
-    def copy(self) -> "Mark":
+    def copy(self) -> Mark:
         return replace(self, offsets=dict(self.offsets))
 
 
@@ -98,7 +95,7 @@ class Assignment:
 
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     cursor: str
     records: list[T]
     places: list[Place]  # of each record; empty from older brokers
@@ -111,7 +108,7 @@ class Page(Generic[T]):
 
 
 @dataclass
-class _Batch(Generic[T]):
+class _Batch[T]:
     due: float
     end: Mark  # becomes the processed position when the application has finished the batch
     records: list[T] = field(default_factory=list)
@@ -133,7 +130,7 @@ class Progress:
         return mark
 
 
-class Member(Generic[T]):
+class Member[T]:
     def __init__(self, config: Config) -> None:
         self.id = ""  # empty before the join
         self.lost = False

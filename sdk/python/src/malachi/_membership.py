@@ -4,7 +4,7 @@ import contextlib
 import copy
 import math
 import threading
-from typing import Any, TypeVar
+from typing import Any
 
 from connectrpc.method import MethodInfo
 
@@ -30,8 +30,6 @@ _LEAVE = method("GroupService", "Leave", pb.LeaveRequest, pb.LeaveResponse)
 
 # The size of a page while a loop over single records waits for a backlog.
 _BACKLOG_PAGE_RECORDS = 4000
-
-Renewal = TypeVar("Renewal", PolledPage, pb.HeartbeatResponse, pb.CommitResponse)
 
 
 class Membership:
@@ -192,7 +190,7 @@ class Membership:
             **_encode_mark(request.commit),
         }
 
-    async def _call(
+    async def _call[Renewal: (PolledPage, pb.HeartbeatResponse, pb.CommitResponse)](
         self, info: MethodInfo[Any, Renewal], message: object, timeout: float | None, cancel: Cancel | None
     ) -> Renewal | None:
         with self.lock:

@@ -3,7 +3,6 @@
 import contextlib
 import sys
 from collections.abc import Callable
-from typing import TypeAlias
 
 from ._errors import MalachiError, invalid
 from ._grouploop import BaseGroupConsumer
@@ -14,7 +13,7 @@ from ._wait import backoff
 from .v1.common_pb import Reason
 from .v1.transaction_pb import TransactPosition
 
-ProcessHandler: TypeAlias = Callable[[list[Record], Output], object]
+type ProcessHandler = Callable[[list[Record], Output], object]
 
 
 async def process_pages(member: BaseGroupConsumer, handler: ProcessHandler) -> None:

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import ClassVar, Self, TypeAlias
+from typing import ClassVar, Self
 
 from connectrpc.code import Code
 
@@ -48,7 +48,7 @@ _IDEMPOTENT_LEVEL = 6
 _PIPELINE_LEVEL = 21
 _ROUTES_MAX_AGE = 60
 
-OnResult: TypeAlias = Callable[[MalachiError | None], object]
+type OnResult = Callable[[MalachiError | None], object]
 
 
 @dataclass(slots=True)
@@ -97,7 +97,7 @@ class _Flush:
 
 
 # The producers that have buffered records, or failures that are not logged yet.
-_unfinished: set["BaseProducer"] = set()
+_unfinished: set[BaseProducer] = set()
 
 
 class BaseProducer:

@@ -6,7 +6,7 @@ import operator
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, TypeAlias, cast
+from typing import Literal, cast
 
 from connectrpc.code import Code
 from protobuf import Oneof
@@ -16,8 +16,8 @@ from ._errors import MalachiError, check_count, check_type, invalid
 from .v1.common_pb import Payload, Reason
 from .v1.fetch_pb import FetchedRecord, SchemaUse
 
-Data: TypeAlias = bytes | bytearray | memoryview | str
-Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
+Data = bytes | bytearray | memoryview | str  # not a type statement: isinstance takes it
+type Headers = Mapping[str, Data] | Iterable[tuple[str, Data]]
 
 # An upper bound on the protobuf framing of a record, and of each of its headers.
 _FRAMING_BYTES = 40

@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, wait
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from connectrpc.code import Code
 
@@ -23,9 +23,8 @@ from ._errors import MalachiError, canceled
 from ._process import check_fork, reset_after_fork
 from ._wait import Cancel, raise_if_canceled
 
-T = TypeVar("T")
-Work: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
-Sockets: TypeAlias = list[socket.socket]
+type Work = Callable[[], Coroutine[Any, Any, None]]
+type Sockets = list[socket.socket]
 
 # A signal handler cannot safely take a lock to wake a waiter, so waits check `cancel` this often.
 _CANCEL_INTERVAL = 0.05
@@ -42,7 +41,7 @@ class NotAwaitedError(MalachiError):
     """The synchronous API was given an asynchronous function."""
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Execute a coroutine that waits through `THREADS`."""
     try:
         coroutine.send(None)
@@ -118,11 +117,11 @@ class Runtime(ABC):
         """Wait until one of the sockets is readable or writable, and return it."""
 
     @abstractmethod
-    async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
+    async def resolve[T](self, result: T | Awaitable[T], timeout: float | None = None) -> T:
         """Return the result of an application's function, which may have to be awaited."""
 
     @abstractmethod
-    async def compute(self, function: Callable[[], T]) -> T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         """Call a function that takes milliseconds of CPU time and releases the GIL."""
 
     def must_share(self) -> bool:
@@ -139,7 +138,9 @@ class Runtime(ABC):
     async def sleep(self, seconds: float, cancel: Cancel | None) -> None:
         await self.monitor().wait_until(lambda: False, cancel, seconds=seconds)
 
-    async def offload(self, function: Callable[[], T], name: str, deadline: float, cancel: Cancel | None) -> Future[T]:
+    async def offload[T](
+        self, function: Callable[[], T], name: str, deadline: float, cancel: Cancel | None
+    ) -> Future[T]:
         """Call a function that may hang, on a thread of its own. Return its finished future."""
         future: Future[T] = Future()
 
@@ -199,14 +200,14 @@ class _Threads(Runtime):
                 check_deadline(deadline, cancel)
             return cast(socket.socket, ready[0][0].fileobj)
 
-    async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
+    async def resolve[T](self, result: T | Awaitable[T], timeout: float | None = None) -> T:
         if inspect.isawaitable(result):
             if inspect.iscoroutine(result):
                 result.close()
             raise NotAwaitedError(Code.INVALID_ARGUMENT, "a callback is asynchronous: use the asyncio classes")
         return result
 
-    async def compute(self, function: Callable[[], T]) -> T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         return function()
 
     async def share(self) -> None:
@@ -293,7 +294,7 @@ class Tasks(Runtime):
     async def wait_sockets(
         self, socks: Sockets, deadline: float, cancel: Cancel | None, *, write: bool
     ) -> socket.socket:
-        loop, woken, ready = asyncio.get_running_loop(), asyncio.Event(), Sockets()
+        loop, woken, ready = asyncio.get_running_loop(), asyncio.Event(), list[socket.socket]()
 
         def on_ready(sock: socket.socket) -> None:
             ready.append(sock)
@@ -312,7 +313,7 @@ class Tasks(Runtime):
             for sock in socks:
                 (loop.remove_writer if write else loop.remove_reader)(sock.fileno())
 
-    async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
+    async def resolve[T](self, result: T | Awaitable[T], timeout: float | None = None) -> T:
         if not inspect.isawaitable(result):
             return result
         try:
@@ -323,7 +324,7 @@ class Tasks(Runtime):
                 raise Expired from None
             raise
 
-    async def compute(self, function: Callable[[], T]) -> T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         return (await self.offload(function, "malachi-compute", float("inf"), None)).result()
 
     def must_share(self) -> bool:

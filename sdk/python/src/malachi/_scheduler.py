@@ -22,11 +22,9 @@ This is a port of Go's internal/core/group/member, and runs sdk/testdata/members
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
-P = TypeVar("P")
-
-Slice: TypeAlias = tuple[int, int]
+type Slice = tuple[int, int]
 """The prefix and the depth of a part of the keyspace."""
 
 KEYSPACE: Slice = (0, 0)
@@ -61,7 +59,7 @@ def interleave(slices: Sequence[Slice]) -> list[int]:
 
 
 @dataclass(eq=False, slots=True)
-class Task(Generic[P]):
+class Task[P]:
     """A delivered record that the application handles while it receives later ones."""
 
     progress: P  # belongs to the member
@@ -77,7 +75,7 @@ class Task(Generic[P]):
     turnaround: float = 0  # the seconds of the last attempt and its backoff; belongs to the driver
 
 
-class Scheduler(Generic[P]):
+class Scheduler[P]:
     """At most `limit` tasks run at a time, and those of a key run in order."""
 
     def __init__(self, limit: int) -> None:

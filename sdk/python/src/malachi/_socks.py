@@ -4,7 +4,6 @@ import contextlib
 import socket
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
-from typing import TypeAlias
 from urllib.parse import SplitResult, unquote_to_bytes
 
 from ._stream import Limit, Stream, StreamError, look_up
@@ -12,7 +11,7 @@ from ._stream import Limit, Stream, StreamError, look_up
 SOCKS_SCHEMES = ("socks4", "socks4a", "socks5", "socks5h")
 
 # Sends a message, and returns that many bytes of the reply.
-_Ask: TypeAlias = Callable[[bytes, int], Awaitable[bytes]]
+type _Ask = Callable[[bytes, int], Awaitable[bytes]]
 
 
 async def open_tunnel(

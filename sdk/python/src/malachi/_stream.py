@@ -9,12 +9,10 @@ import ssl
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ._runtime import Expired, Runtime, Sockets, check_deadline
 from ._wait import Cancel
-
-T = TypeVar("T")
 
 _READ_BYTES = 256 << 10
 # How long an attempt to connect may take before the next address is tried too.
@@ -94,7 +92,7 @@ class TLSStream(Stream):
     async def read(self, limit: Limit) -> bytes:
         return await self._perform(lambda: self._tls.read(_READ_BYTES), limit)
 
-    async def _perform(self, operation: Callable[[], T], limit: Limit) -> T:
+    async def _perform[T](self, operation: Callable[[], T], limit: Limit) -> T:
         while True:
             with contextlib.suppress(ssl.SSLWantReadError):
                 return operation()

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from ._records import OutgoingRecord, Record, add_headers
 
-EndSpan: TypeAlias = Callable[[BaseException | None], None]
+type EndSpan = Callable[[BaseException | None], None]
 
 
 @runtime_checkable

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TypeAlias
 
 from connectrpc.code import Code
 
@@ -32,7 +31,7 @@ _GET_TRANSACTION = method("TransactionService", "GetTransaction", pb.GetTransact
 _RESEND_WINDOW = 1800
 _MAX_BYTES = 8 << 20
 
-Writes: TypeAlias = Mapping[str, Iterable[Data | NewRecord]]
+type Writes = Mapping[str, Iterable[Data | NewRecord]]
 """The records of a transaction, by topic."""
 
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import TypeAlias
 
 from ._errors import MalachiError
 from ._member import Progress
@@ -23,7 +22,7 @@ class Backoff:
     seconds: float
 
 
-Job: TypeAlias = Callable[[], Awaitable[Backoff | bool]]
+type Job = Callable[[], Awaitable[Backoff | bool]]
 """Makes one attempt. It returns True if its task is finished, and False to give the task up."""
 
 
