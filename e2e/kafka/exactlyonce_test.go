@@ -247,15 +247,15 @@ func TestLibrdkafkaPipelineIsExact(t *testing.T) {
 	p.finish("g")
 }
 
-// compileJava is findJava with more jars, and with the classes of a source file.
-func compileJava(t *testing.T, tool, source string, jars ...string) []string {
+// compileJava is findJava with the classes of a source file.
+func compileJava(t *testing.T, tool, source string) []string {
 	java, classes := findJava(t, tool), t.TempDir()
 	path := &java[slices.Index(java, "-cp")+1]
 	launch(
 		t,
 		[]string{"javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", *path, "-d", classes, source},
 	).finish(t)
-	*path = strings.Join(append([]string{*path, classes}, jars...), ":")
+	*path += ":" + classes
 	return java
 }
 
@@ -297,11 +297,9 @@ func TestFlinkContinuesExactlyAfterAnUndelete(t *testing.T) {
 	p.finish("flink")
 }
 
-// The source is MirrorMaker's, which reads from the same cluster. The worker of its own version
-// would stall while a broker is down (KAFKA-20673).
+// The source is MirrorMaker's, which reads from the same cluster.
 func TestConnectSourceIsExact(t *testing.T) {
-	java := compileJava(t, "kafka-java", "testdata/AppInfoParser.java",
-		findTool(t, "kafka-mirror/connect-mirror-4*"), findTool(t, "kafka-mirror/connect-mirror-client-*"))
+	java := findJava(t, "kafka-mirror")
 	p, rest := startPipeline(t, 2, 0, "source.in"), "http://"+testport.Reserve(t, 1)[0]
 	config := writeProperties(t, "bootstrap.servers="+p.servers, "listeners="+rest, `
 		group.id=connect exactly.once.source.support=enabled plugin.discovery=service_load

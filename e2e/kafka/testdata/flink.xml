@@ -7,6 +7,7 @@
   <packaging>pom</packaging>
   <dependencies>
     <dependency>
+      <!-- The newest line of Flink that has a Kafka connector. -->
       <groupId>org.apache.flink</groupId>
       <artifactId>flink-clients</artifactId>
       <version>2.2.1</version>
@@ -24,12 +25,12 @@
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>
       <artifactId>log4j-slf4j-impl</artifactId>
-      <version>2.25.5</version>
+      <version>2.26.1</version>
     </dependency>
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>
       <artifactId>log4j-core</artifactId>
-      <version>2.25.5</version>
+      <version>2.26.1</version>
     </dependency>
   </dependencies>
 </project>
