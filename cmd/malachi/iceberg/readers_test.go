@@ -103,6 +103,7 @@ func flatten(path string, value any) (lines []string) {
 
 func (f *fixture) spark(statements ...string) []map[string]any {
 	args := []string{"-XX:TieredStopAtLevel=1", "-cp", findTool(f.t, "iceberg-spark") + "/*"}
+	args = append(args, "--sun-misc-unsafe-memory-access=allow") // Arrow needs Netty's unsafe buffers
 	for _, name := range []string{"sun.nio.ch", "sun.util.calendar", "java.nio", "java.lang.invoke", "java.util"} {
 		args = append(args, "--add-opens=java.base/"+name+"=ALL-UNNAMED")
 	}
