@@ -15,7 +15,7 @@ const cloudEventFields: Pinned = ["type", "source"];
 
 /** Returns undefined if the user has never chosen. */
 function loadPinned(item: string): Pinned | undefined {
-  const text = localStorage.getItem(item) ?? undefined;
+  const text = localStorage.getItem(item) ?? "";
   const stored: unknown = isJson(text) && JSON.parse(text);
   return Array.isArray(stored) ? stored.slice(0, maxPinned).map(String) : undefined;
 }

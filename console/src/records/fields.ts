@@ -12,7 +12,7 @@ const maxDepth = 8;
 export function listFields(value: Uint8Array): Map<string, string> {
   const fields = new Map<string, string>();
   const text = value.length <= maxFieldBytes ? decodeText(value) : undefined;
-  if (!isJson(text)) return fields;
+  if (text === undefined || !isJson(text)) return fields;
   const path: (string | number)[] = []; // a name for each open object, and an index for each open array
   for (const [token, quoted, colon] of text.matchAll(jsonToken)) {
     const content = quoted === undefined ? token : (JSON.parse(quoted) as string);

@@ -45,7 +45,7 @@ export function hexDump(bytes: Uint8Array): string {
   return lines.join("\n");
 }
 
-export function isJson(text: string | undefined): text is string {
+export function isJson(text: string | undefined): boolean {
   try {
     JSON.parse(text ?? "");
     return true;

@@ -97,6 +97,7 @@ export class Connection {
 
   constructor(options: ClientInput) {
     const { protocol = "connect", fetch: customFetch } = checkOptions(options);
+    // eslint-disable-next-line @typescript-eslint/no-unnecessary-condition -- JavaScript callers can pass null
     const credential = options.credential ?? undefined;
     if (!["undefined", "string", "function"].includes(typeof credential)) {
       throw invalid(`credential is ${describeType(credential)}: use a string, or a function that returns one`);

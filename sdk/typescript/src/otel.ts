@@ -6,14 +6,12 @@ import {
   createTraceState,
   isSpanContextValid,
   type Meter,
-  type MeterProvider,
   metrics,
   type Span,
   type SpanContext,
   SpanKind,
   SpanStatusCode,
   trace,
-  type TracerProvider,
 } from "@opentelemetry/api";
 import { Code } from "@connectrpc/connect";
 import { MalachiError } from "./errors.js";
@@ -26,8 +24,8 @@ const BUCKETS = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 
 
 /** Returns a value for the client's `tracer` option. The default providers are the global ones. */
 export function openTelemetry(
-  provider: TracerProvider = trace.getTracerProvider(),
-  meterProvider: MeterProvider = metrics.getMeterProvider(),
+  provider = trace.getTracerProvider(),
+  meterProvider = metrics.getMeterProvider(),
 ): Tracer {
   const tracer = provider.getTracer("@malachilog/client");
   const meter = meterProvider.getMeter("@malachilog/client");
@@ -120,6 +118,7 @@ function readSpanContext(headers: readonly Header[]): SpanContext | undefined {
   const [, traceId = "", spanId = "", flags = ""] = match ?? [];
   const state = read("tracestate");
   const found = { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true };
+  // eslint-disable-next-line @typescript-eslint/no-deprecated -- its replacement needs @opentelemetry/core
   return isSpanContextValid(found) ? { ...found, ...(state && { traceState: createTraceState(state) }) } : undefined;
 }
 

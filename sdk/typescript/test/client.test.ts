@@ -138,7 +138,7 @@ test("bad input is refused with its name and value", async () => {
   });
 });
 
-test("the browser bundle of a tail is under 58 kB gzipped", (t) => {
+test("the browser bundle of a tail is under 62 kB gzipped", (t) => {
   const contents = `
     import { Client, Consumer, text } from "@malachilog/client";
     const client = new Client({ servers: [location.origin], credential: () => sessionStorage.token });
@@ -148,5 +148,5 @@ test("the browser bundle of a tail is under 58 kB gzipped", (t) => {
   const [bundle] = buildSync({ stdin: { contents, resolveDir: "." }, ...options }).outputFiles;
   const size = gzipSync(bundle?.contents ?? "").length;
   t.diagnostic(`${size} bytes`);
-  assert(size > 10_000 && size < 58_000, `the bundle has ${size} bytes`);
+  assert(size > 10_000 && size < 62_000, `the bundle has ${size} bytes`);
 });

@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { context, SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
 import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
 import { MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
-import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
+import { InMemorySpanExporter, SimpleSpanProcessor, TracerProvider } from "@opentelemetry/sdk-trace";
 import { GroupConsumer, Producer, Reason } from "../src/index.js";
 import { extractContext, openTelemetry } from "../src/otel.js";
 import { FakeGroup } from "./fakegroup.js";
@@ -12,7 +12,7 @@ context.setGlobalContextManager(new AsyncLocalStorageContextManager().enable());
 
 function start() {
   const exporter = new InMemorySpanExporter();
-  const provider = new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] });
+  const provider = new TracerProvider({ spanProcessors: [new SimpleSpanProcessor({ exporter })] });
   const broker = new FakeGroup({ tracer: openTelemetry(provider) });
   return { broker, provider, spans: () => exporter.getFinishedSpans(), producer: new Producer(broker.client, "t") };
 }
