@@ -1,5 +1,5 @@
 # A broker, built from source. The context is the repository.
-FROM golang:1.27.3-alpine AS build
+FROM golang:1.27.5-alpine AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
