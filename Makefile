@@ -2,7 +2,7 @@
 SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-export GOTOOLCHAIN := go1.27.3
+export GOTOOLCHAIN := go1.27.5
 # Builds, tests and tools use the settings of a release, so each dependency is compiled only once.
 # A release has no DWARF data; a debugger such as dlv makes its own build.
 export GOFLAGS := -buildvcs=false -trimpath -gcflags=all=-dwarf=false
@@ -47,7 +47,7 @@ iceberg: ## Build: build bin/malachi-iceberg, which keeps topics as Iceberg tabl
 	go build -C $(ICEBERG) -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o ../../../bin/malachi-iceberg .
 
 .PHONY: iceberg-test
-iceberg-test: .tools/gotestsum $(if $(ALL),.tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog) ## Test: test malachi-iceberg; ALL=1 adds MinIO, DuckDB, PyIceberg, Spark and a catalog (python3, Java 17, Maven)
+iceberg-test: .tools/gotestsum $(if $(ALL),.tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog) ## Test: test malachi-iceberg; ALL=1 adds MinIO, DuckDB, PyIceberg, Spark and a catalog (python3, Java 25, Maven)
 	export $(WITH_TOOLS) $(GC_ENV) && cd $(ICEBERG) && $(GO_TEST) $(if $(ALL),,-short) ./...
 
 .PHONY: run
@@ -211,7 +211,7 @@ bench: build ## Measure: measure against this machine's limits (minutes): ARGS='
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK_HOME ?= .tools/keycloak-$(KEYCLOAK_VERSION)
 .PHONY: keycloak-test
-keycloak-test: $(KEYCLOAK_HOME)/.built ## Test: sign in at a real Keycloak on loopback (Java 17, Maven, npm; minutes)
+keycloak-test: $(KEYCLOAK_HOME)/.built ## Test: sign in at a real Keycloak on loopback (Java 25, Maven, npm; minutes)
 	KEYCLOAK_HOME="$(abspath $(KEYCLOAK_HOME))" go test -count=1 -timeout 15m -run TestKeycloak ./e2e/oidc
 
 $(KEYCLOAK_HOME)/.built:
@@ -225,7 +225,7 @@ quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages
 	PATH="$$REPO_ROOT/.tools:$$PATH" SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 ./e2e/clients
 
 # Reads the files of `malachi export` in its tests. Needs python3.
-DUCKDB_VERSION := 2.0.0
+DUCKDB_VERSION := 2.0.1
 .tools/duckdb: .tools/versions/duckdb/$(DUCKDB_VERSION)
 	python3 -m venv $@ && $@/bin/pip install -q --only-binary :all: duckdb==$(DUCKDB_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@

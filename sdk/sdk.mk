@@ -1,4 +1,4 @@
-# The TypeScript and Python SDKs. These targets need Node.js 20 or newer, and Python 3.11.
+# The TypeScript and Python SDKs. These targets need Node.js 26 and Python 3.14, or newer.
 TS := sdk/typescript
 TS_BIN := "$$REPO_ROOT"/$(TS)/node_modules/.bin
 PY_BIN := "$$REPO_ROOT"/.tools/sdk-python/bin

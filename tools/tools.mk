@@ -12,13 +12,13 @@ define go_tool
 endef
 
 $(eval $(call go_tool,actionlint,github.com/rhysd/actionlint/cmd/actionlint,v1.7.12))
-$(eval $(call go_tool,golangci-lint,github.com/golangci/golangci-lint/v2/cmd/golangci-lint,v2.15.0))
+$(eval $(call go_tool,golangci-lint,github.com/golangci/golangci-lint/v2/cmd/golangci-lint,v2.16.0))
 $(eval $(call go_tool,gotestsum,gotest.tools/gotestsum,v1.13.0))
-$(eval $(call go_tool,grpcurl,github.com/fullstorydev/grpcurl/cmd/grpcurl,v1.9.3))
+$(eval $(call go_tool,grpcurl,github.com/fullstorydev/grpcurl/cmd/grpcurl,v1.9.4))
 $(eval $(call go_tool,nats-server,github.com/nats-io/nats-server/v2,v2.15.4))
-$(eval $(call go_tool,protoc-gen-openapiv2,github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2,v2.30.0))
+$(eval $(call go_tool,protoc-gen-openapiv2,github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2,v2.35.0))
 # The S3 server of the tests.
-$(eval $(call go_tool,versitygw,github.com/versity/versitygw/cmd/versitygw,v1.8.0))
+$(eval $(call go_tool,versitygw,github.com/versity/versitygw/cmd/versitygw,v1.12.0))
 # The Google Cloud Storage emulator of the tests.
 $(eval $(call go_tool,fake-gcs-server,github.com/fsouza/fake-gcs-server,v1.56.1))
 
@@ -43,12 +43,11 @@ MDBOOK_VERSION := 0.5.2
 	$(CONDA) -p .tools/conda-mdbook mdbook=$(MDBOOK_VERSION)
 	ln -f .tools/conda-mdbook/bin/mdbook $@ && touch $@
 
-# The emulator of Azure Blob Storage, from npm. It needs a newer Node.js than the SDKs do.
-AZURITE_VERSION := 3.37.0
-AZURITE_NODE_VERSION := 22
-.tools/azurite: .tools/versions/azurite/$(AZURITE_VERSION)-$(AZURITE_NODE_VERSION)
-	$(CONDA) -p "$$REPO_ROOT"/$@ nodejs=$(AZURITE_NODE_VERSION) && npm install --prefix $@ --ignore-scripts \
-	  --no-audit --no-fund --loglevel=error azurite@$(AZURITE_VERSION) || { rm -rf $@; exit 1; }
+# The emulator of Azure Blob Storage, from npm.
+AZURITE_VERSION := 3.38.0
+.tools/azurite: .tools/versions/azurite/$(AZURITE_VERSION)
+	npm install --prefix $@ --ignore-scripts --no-audit --no-fund --loglevel=error azurite@$(AZURITE_VERSION) \
+	  || { rm -rf $@; exit 1; }
 	@touch $@
 
 OPENTOFU_VERSION := 1.11.5
@@ -73,9 +72,9 @@ OPENTOFU_VERSION := 1.11.5
 
 # The AWS emulator that those tests apply against, and the AWS CLI. Needs python3.
 MOTO_VERSION := 5.2.7
-AWS_CLI_VERSION := 1.45.11
+AWS_CLI_VERSION := 1.46.3
 .tools/moto: .tools/versions/moto/$(MOTO_VERSION)-$(AWS_CLI_VERSION)
-	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5 \
+	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.1.0 \
 	  awscli==$(AWS_CLI_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
 
@@ -93,7 +92,7 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 	cd tools && npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
-# Jars from Maven Central. Needs Java 17 and Maven.
+# Jars from Maven Central. Needs Java 25 and Maven.
 .tools/kafka: e2e/bench/pom.xml
 .tools/kafka-java: e2e/kafka/testdata/java.xml
 .tools/kafka-mirror: e2e/kafka/testdata/mirror.xml
@@ -105,7 +104,7 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 .tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java .tools/apicurio-java \
   .tools/iceberg-spark .tools/iceberg-catalog:
 	rm -rf $@
-	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
+	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies \
 	  -DoutputDirectory="$$REPO_ROOT"/$@ || { rm -rf $@; exit 1; }
 
 .tools/java-worker: examples/java/pom.xml $(wildcard examples/java/src/main/java/* proto/malachi/v1/*)
@@ -152,12 +151,12 @@ KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VE
 	@touch $@
 
 KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs kaskade sarama terraform-provider-kafka
-# Installs the programs that the long tests of e2e/kafka run (Java 17, Maven, python3, npm).
+# Installs the programs that the long tests of e2e/kafka run (Java 25, Maven, python3, npm).
 .PHONY: kafka-programs
 kafka-programs: $(addprefix .tools/,$(KAFKA_PROGRAMS))
 
 # Two readers of Iceberg tables. DuckDB's extensions exist only for some of its versions. Needs python3.
-ICEBERG_DUCKDB_VERSION := 1.5.5
+ICEBERG_DUCKDB_VERSION := 2.0.0
 PYICEBERG_VERSION := 0.12.0
 .tools/iceberg-readers: .tools/versions/iceberg-readers/$(ICEBERG_DUCKDB_VERSION)-$(PYICEBERG_VERSION)
 	python3 -m venv $@ && $@/bin/pip install -q 'pyiceberg[pyarrow]==$(PYICEBERG_VERSION)' \

@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 90
     # The checks install Debian packages. They mount small disks and create network namespaces.
     container:
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init
     env:
       CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
@@ -30,12 +30,13 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: go.mod
-      - name: Prepare the container
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -q
-          apt-get install -yq --no-install-recommends python3-venv
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
+      - name: Install Python, Java and Maven, which are too old in Debian
+        run: |
+          micromamba create -y -q -c conda-forge --override-channels -p /opt/languages \
+            "python=$(cat .python-version)" openjdk=25 maven
+          echo /opt/languages/bin >>"$GITHUB_PATH"
       - uses: hashicorp/setup-terraform@v3
         with:
           terraform_version: "1.11"

@@ -32,7 +32,7 @@ func StartAzure(t testing.TB) *Azure {
 	key := base64.StdEncoding.EncodeToString([]byte("not-a-secret-of-anyone"))
 	g := startWithRetry(t, func(g *Gateway, addr string) *exec.Cmd {
 		host, port, _ := net.SplitHostPort(addr)
-		cmd := exec.Command(path+"/bin/node", path+"/node_modules/.bin/azurite-blob",
+		cmd := exec.Command("node", path+"/node_modules/.bin/azurite-blob",
 			"--blobHost", host, "--blobPort", port, "--location", g.dir, "--silent", "--disableTelemetry",
 			"--blobKeepAliveTimeout", "120")
 		cmd.Env = append(os.Environ(), "AZURITE_ACCOUNTS="+AzureAccount+":"+key)
