@@ -115,7 +115,10 @@ func TestSegmentsRollOnSizeWithoutGaps(t *testing.T) {
 			bySize++
 		}
 	}
-	if tables := end - records; tables > uint64(bySize) || bySize < 40 { // at most one in front of each next segment
+	// While its seal is late, a segment accepts batches up to twice its maximum size. With the last
+	// batch, it has less than 3 MiB.
+	const minBySize = records * size / (3 << 20)
+	if tables := end - records; tables > uint64(bySize) || bySize < minBySize { // at most one in front of each next segment
 		t.Errorf("%d segments closed by size, the last ends at %d", bySize, end)
 	}
 	// Again after a restart, from sealed files.
