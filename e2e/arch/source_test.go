@@ -23,7 +23,7 @@ func TestSDKDoesNotPullInTheBroker(t *testing.T) {
 	own := list("-f", "{{if and .Module .Module.Main}}{{.ImportPath}}{{end}}", module+"/client")
 	got := list(append([]string{"-test", "-f", "{{with .Module}}{{.Path}}{{end}}"}, own...)...)
 	want := []string{
-		"connectrpc.com/connect/v2", "github.com/cespare/xxhash/v2",
+		"connectrpc.com/connect/v2", "github.com/cespare/xxhash/v2", "github.com/coder/websocket",
 		"github.com/google/go-cmp", "github.com/klauspost/compress", module, "github.com/pierrec/lz4/v4",
 		"go.uber.org/goleak", "golang.org/x/sync", "google.golang.org/protobuf", "pgregory.net/rapid",
 	}
