@@ -68,6 +68,7 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/codec"
+	"github.com/malachilog/malachi/internal/errorigin"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -382,7 +383,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 		if cfg.Zone != "" {
 			sender = &zoneSender{next: sender, brokers: b, zone: cfg.Zone, base: base}
 		}
-		conn := connecthttp.NewTransport(cursorAnnouncer{proxyErrors{sender}}, base, options...)
+		conn := errorigin.NewTransport(cursorAnnouncer{proxyErrors{sender}}, base, options...)
 		callers := connect.NewClient(conn)
 		return &server{
 			base:    base,

@@ -20,6 +20,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/codec"
+	"github.com/malachilog/malachi/internal/errorigin"
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/storage"
@@ -354,7 +355,7 @@ func (p *Peers) clientFor(w peerTarget) *connect.Client {
 	defer p.mu.Unlock()
 	c := p.clients[w]
 	if c == nil {
-		transport := connecthttp.NewTransport(p.http, p.scheme+"://"+w.address,
+		transport := errorigin.NewTransport(p.http, p.scheme+"://"+w.address,
 			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
 			connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
 		var interceptors []connect.ClientInterceptor
