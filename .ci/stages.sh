@@ -33,6 +33,9 @@ browser() { package chromium chromium && package firefox-esr firefox-esr && pack
 
 fault_tools() { [ "$(id -u)" = 0 ] && package strace strace && package tc iproute2; }
 
+# Debian's JDK is too old, so Java 25 must be installed already.
+java_tools() { [ "$(javac --version | grep -oE '[0-9]+' | head -n 1)" -ge 25 ] && package mvn maven; }
+
 # The rolling upgrade tests build earlier releases from the history.
 fetch_history() { [ "$(git rev-parse --is-shallow-repository)" = false ] || git fetch -q --unshallow; }
 
@@ -149,8 +152,7 @@ test_programs() {
   fi
   if mention aws-provider; then need "the AWS module tests" make .tools/aws-provider .tools/moto; fi
   if mention '(kafka|schema)-programs|java-worker'; then
-    need "the Java program tests" package javac default-jdk-headless
-    need "the Java program tests" package mvn maven
+    need "the Java program tests" java_tools
     need "the test of the migration guide" package jq jq
   fi
   if mention kafka-programs; then need "the Kafka program tests" make kafka-programs; fi
@@ -176,8 +178,7 @@ deployment_programs() {
 }
 
 iceberg_programs() {
-  need "the Iceberg tests" package javac default-jdk-headless
-  need "the Iceberg tests" package mvn maven
+  need "the Iceberg tests" java_tools
   need "the Iceberg tests" make .tools/minio .tools/iceberg-readers .tools/iceberg-spark .tools/iceberg-catalog
 }
 
@@ -241,8 +242,7 @@ stage_laptop() {
 # here.
 stage_targets() {
   need "the drills" fault_tools
-  need "the Keycloak test" package javac default-jdk-headless
-  need "the Keycloak test" package mvn maven
+  need "the Keycloak test" java_tools
   need "the soak" make .tools/minio
   if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
   make help iceberg check keycloak-test zone-traffic long-packages
