@@ -38,7 +38,8 @@ var confined = map[string][]string{
 // most specific directory applies.
 var clientImports = map[string][]string{
 	"client": {
-		"client", "client/internal/...", "gen/go/malachi/v1/...", "internal/codec", "internal/pause",
+		"client", "client/internal/...", "gen/go/malachi/v1/...", "internal/codec", "internal/errorigin",
+		"internal/pause",
 		"internal/core/filter", "internal/core/group/member", "internal/core/partition", "storage", "storage/batch",
 	},
 	"client/clienttest": {"client", "gen/go/malachi/v1/...", "internal/core/access", "services/broker"},
