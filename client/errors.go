@@ -189,8 +189,8 @@ func AsError(op string, err error) *Error {
 	if !ok {
 		return e
 	}
-	e.Message, e.local = ce.Message(), !ce.IsRemote()
-	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && isRejection(ce.Code())) &&
+	e.Message, e.local = ce.Message(), !isFromServer(ce)
+	e.OutcomeUnknown = e.OutcomeUnknown && !(isFromServer(ce) && isRejection(ce.Code())) &&
 		ce.Code() != connect.CodePermissionDenied
 	switch {
 	case isTruncated(ce):
@@ -211,6 +211,10 @@ func AsError(op string, err error) *Error {
 	}
 	return e
 }
+
+// isFromServer reports whether an error was decoded from a response. A program's own transport also
+// marks a failed connection or a truncated response as remote, but only those have a cause.
+func isFromServer(e *connect.Error) bool { return e.IsRemote() && e.Unwrap() == nil }
 
 // batchError converts the per-batch error of an otherwise successful request.
 func batchError(pe *malachiv1.ProduceError) *Error {

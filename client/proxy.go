@@ -51,5 +51,5 @@ func (p proxyErrors) Do(req *http.Request) (*http.Response, error) {
 func isTruncated(e *connect.Error) bool {
 	isMalformed := strings.HasPrefix(e.Message(), "unmarshal message:") ||
 		strings.HasPrefix(e.Message(), "protocol error:")
-	return isMalformed && !e.IsRemote()
+	return isMalformed && !isFromServer(e)
 }

@@ -39,8 +39,8 @@ var confined = map[string][]string{
 var clientImports = map[string][]string{
 	"client": {
 		"client", "client/internal/...", "gen/go/malachi/v1/...", "internal/codec", "internal/errorigin",
-		"internal/pause",
-		"internal/core/filter", "internal/core/group/member", "internal/core/partition", "storage", "storage/batch",
+		"internal/pause", "internal/core/filter", "internal/core/group/member", "internal/core/partition", "storage",
+		"storage/batch",
 	},
 	"client/clienttest": {"client", "gen/go/malachi/v1/...", "internal/core/access", "services/broker"},
 	"terraform": {

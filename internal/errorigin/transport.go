@@ -91,10 +91,16 @@ func (o observer) Do(req *http.Request) (*http.Response, error) {
 	}
 	isOK := res.StatusCode == http.StatusOK
 	switch {
-	case c.isUnary && !isOK && strings.HasPrefix(res.Header.Get("Content-Type"), "application/json"):
+	case c.isUnary && !isOK && isPlainJSON(res.Header):
 		c.verdict.Store(&res.Status)
 	case !c.isUnary && isOK:
 		res.Body = &envelopes{ReadCloser: res.Body, atEnd: func() { c.verdict.Store(&res.Status) }}
 	}
 	return res, nil
+}
+
+// isPlainJSON reports whether a body is uncompressed JSON. Malachi's clients accept nothing else.
+func isPlainJSON(h http.Header) bool {
+	encoding := h.Get("Content-Encoding")
+	return strings.HasPrefix(h.Get("Content-Type"), "application/json") && (encoding == "" || encoding == "identity")
 }
