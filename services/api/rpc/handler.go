@@ -206,6 +206,9 @@ func requireContentType(next http.Handler) http.Handler {
 			// A common misspelling that Connect rejects.
 			r.Header.Set("Content-Type", start+"charset=utf-8")
 		}
+		if r.Header.Get("Connect-Timeout-Ms") == "" { // Connect rejects an empty value
+			r.Header.Del("Connect-Timeout-Ms")
+		}
 		known := func(prefix string) bool { return strings.HasPrefix(strings.ToLower(is), prefix) }
 		if r.URL.Path == malachiv1connect.FetchServiceSubscribeProcedure && known("application/json") {
 			http.Error(w, "Subscribe is a stream and needs a Connect, gRPC or gRPC-Web client. "+

@@ -12,7 +12,8 @@ import (
 func announceLength(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		kind := r.Header.Get("Content-Type")
-		if r.Method == http.MethodGet || kind == "application/proto" || strings.HasPrefix(kind, "application/json") {
+		isUnary := strings.HasPrefix(kind, "application/proto") || strings.HasPrefix(kind, "application/json")
+		if r.Method == http.MethodGet || isUnary {
 			w = lengthWriter{w}
 		}
 		next.ServeHTTP(w, r)

@@ -31,13 +31,16 @@ func TestLargeUnaryResponseHasAContentLength(t *testing.T) {
 	}, Deps{Logger: slog.New(slog.DiscardHandler)})
 	server := httptest.NewServer(handler)
 	defer server.Close()
-	for kind, body := range map[string]string{"application/proto": "\n\x01t", "application/json": `{"topic":"t"}`} {
+	for kind, body := range map[string]string{
+		"application/proto": "\n\x01t", "application/proto; charset=utf-8": "\n\x01t", "application/json": `{"topic":"t"}`,
+	} {
 		url := server.URL + malachiv1connect.FetchServiceGetCursorProcedure
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
-		req.Header = http.Header{"Content-Type": {kind}, "Accept-Encoding": {"identity"}}
+		// An empty timeout is ignored.
+		req.Header = http.Header{"Content-Type": {kind}, "Accept-Encoding": {"identity"}, "Connect-Timeout-Ms": {""}}
 		res, err := server.Client().Do(req)
 		if err != nil {
 			t.Fatal(err)
