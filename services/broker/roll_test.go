@@ -118,7 +118,8 @@ func TestSegmentsRollOnSizeWithoutGaps(t *testing.T) {
 	// While its seal is late, a segment accepts batches up to twice its maximum size. With the last
 	// batch, it has less than 3 MiB.
 	const minBySize = records * size / (3 << 20)
-	if tables := end - records; tables > uint64(bySize) || bySize < minBySize { // at most one in front of each next segment
+	tables := end - records // at most one in front of each next segment
+	if tables > uint64(bySize) || bySize < minBySize {
 		t.Errorf("%d segments closed by size, the last ends at %d", bySize, end)
 	}
 	// Again after a restart, from sealed files.
