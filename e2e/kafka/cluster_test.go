@@ -104,7 +104,11 @@ func (c *cluster) dial(broker int) wire {
 // call sends requests, and returns the first response, or nil if the connection ends.
 func (w wire) call(requests ...kmsg.Request) kmsg.Response {
 	for _, req := range requests {
-		w.Write(new(kmsg.RequestFormatter).AppendRequest(nil, req, 1))
+		encoded := new(kmsg.RequestFormatter).AppendRequest(nil, req, 1)
+		if encoded == nil {
+			w.t.Fatalf("a field of %T is too long for the protocol", req)
+		}
+		w.Write(encoded)
 	}
 	var size uint32
 	if binary.Read(w, binary.BigEndian, &size) != nil {

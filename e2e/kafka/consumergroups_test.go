@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -252,6 +253,7 @@ func TestBadHeartbeatsChangeNothing(t *testing.T) {
 	static.InstanceID = new("i")
 	w.awaitTopics(static, 1)
 	type request = kmsg.ConsumerGroupHeartbeatRequest
+	tooMany := slices.Repeat([]string{strings.Repeat("x", 200)}, 1500) // 300 kB
 	for _, bad := range []struct {
 		spoil func(*request)
 		want  error
@@ -265,7 +267,7 @@ func TestBadHeartbeatsChangeNothing(t *testing.T) {
 		{func(r *request) { r.ServerAssignor = new("sticky") }, kerr.UnsupportedAssignor},
 		{func(r *request) { r.SubscribedTopicRegex = new("a)|(b") }, kerr.InvalidRegularExpression},
 		{func(r *request) { r.SubscribedTopicRegex = new(strings.Repeat(".{999}", 9)) }, kerr.InvalidRegularExpression},
-		{func(r *request) { r.SubscribedTopicRegex = new(strings.Repeat("x", 300<<10)) }, kerr.GroupMaxSizeReached},
+		{func(r *request) { r.SubscribedTopicNames = tooMany }, kerr.GroupMaxSizeReached},
 		{func(r *request) { r.InstanceID = static.InstanceID }, kerr.UnreleasedInstanceID},
 		{func(r *request) { r.InstanceID, r.MemberEpoch = static.InstanceID, 1 }, kerr.FencedInstanceID},
 		{func(r *request) { r.MemberEpoch = 1 }, kerr.UnknownMemberID},
