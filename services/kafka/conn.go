@@ -56,6 +56,10 @@ var (
 	errNoHandshake = errors.New("the client sent a credential before the SASL handshake")
 )
 
+// errLongString closes the connection of a response that cannot be encoded, such as one that
+// repeats an overlong name of its request.
+var errLongString = fmt.Errorf("a string is longer than the protocol's limit of 32,767 bytes: %w", storage.ErrInvalid)
+
 // ErrMalformed closes the connection of a request that cannot be decoded.
 var ErrMalformed = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 
@@ -420,7 +424,9 @@ func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32,
 	if response.IsFlexible() && response.Key() != kmsg.ApiVersions.Int16() { // whose header never has tags
 		out = append(out, 0)
 	}
-	out = response.AppendTo(out)
+	if out = response.AppendTo(out); out == nil {
+		return errLongString
+	}
 	binary.BigEndian.PutUint32(out, uint32(len(out)-4))
 	// A slow client holds only the encoded response.
 	call.releaseBuffers()
