@@ -213,8 +213,11 @@ func AsError(op string, err error) *Error {
 }
 
 // isFromServer reports whether an error was decoded from a response. A program's own transport also
-// marks a failed connection or a truncated response as remote, but only those have a cause.
-func isFromServer(e *connect.Error) bool { return e.IsRemote() && e.Unwrap() == nil }
+// marks a failed connection or a truncated response as remote, but those have a cause. It does the
+// same for the page of a proxy.
+func isFromServer(e *connect.Error) bool {
+	return e.IsRemote() && e.Unwrap() == nil && !isForeignPage(e)
+}
 
 // batchError converts the per-batch error of an otherwise successful request.
 func batchError(pe *malachiv1.ProduceError) *Error {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"regexp"
 	"strings"
 
 	"connectrpc.com/connect/v2"
@@ -52,4 +53,14 @@ func isTruncated(e *connect.Error) bool {
 	isMalformed := strings.HasPrefix(e.Message(), "unmarshal message:") ||
 		strings.HasPrefix(e.Message(), "protocol error:")
 	return isMalformed && !isFromServer(e)
+}
+
+// foreignPage matches Connect's messages for a response that is not in its protocol: the status
+// line of a unary call, that of a stream, or the wrong type.
+var foreignPage = regexp.MustCompile(`^([1-5]\d\d( |$)|HTTP status |invalid content-type: )`)
+
+// isForeignPage reports whether an error stands for a page of a proxy, which may have forwarded the
+// request. Connect has no error type for it.
+func isForeignPage(e *connect.Error) bool {
+	return len(e.Details()) == 0 && foreignPage.MatchString(e.Message())
 }
