@@ -56,10 +56,6 @@ var (
 	errNoHandshake = errors.New("the client sent a credential before the SASL handshake")
 )
 
-// errLongString closes the connection of a response that cannot be encoded, such as one that
-// repeats an overlong name of its request.
-var errLongString = fmt.Errorf("a string is longer than the protocol's limit of 32,767 bytes: %w", storage.ErrInvalid)
-
 // ErrMalformed closes the connection of a request that cannot be decoded.
 var ErrMalformed = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
 
@@ -403,7 +399,7 @@ func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
 	if !in.Ok() || f.request.ReadFrom(in.Src) != nil {
 		return fmt.Errorf("%s: %w", f.api.route, ErrMalformed)
 	}
-	return boundLists(f.request)
+	return cmp.Or(checkStrings(f.request, fields), boundLists(f.request))
 }
 
 func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32, response kmsg.Response) error {

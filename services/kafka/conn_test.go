@@ -229,23 +229,6 @@ func TestRequestWaitsForDecodingMemory(t *testing.T) {
 	})
 }
 
-func TestOverlongStringInAResponseClosesTheConnection(t *testing.T) {
-	s := newServer()
-	list := func(_ context.Context, _ *Call, _ *kmsg.ListGroupsRequest, res *kmsg.ListGroupsResponse) error {
-		res.Groups = []kmsg.ListGroupsResponseGroup{{Group: strings.Repeat("x", 32<<10)}}
-		return nil
-	}
-	Register(s, API{}, list)
-	if written, err := play(
-		t,
-		s,
-		format(&kmsg.ListGroupsRequest{}, 0),
-	); written != 0 ||
-		!errors.Is(err, errLongString) {
-		t.Errorf("wrote %d bytes and got %v, want none and %v", written, err, errLongString)
-	}
-}
-
 func TestWatchingAConnectionKeepsItsNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newServer()
