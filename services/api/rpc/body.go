@@ -45,6 +45,8 @@ type body struct {
 	certificates   []*x509.Certificate // of a client of the API port
 	// webText, if not nil, decodes the body. All sizes then count decoded bytes.
 	webText *webTextReader
+	// arrivedExpired means that the request had a timeout of less than minTimeout.
+	arrivedExpired bool
 
 	ctx    context.Context // of the admitted call
 	ticket *admission.Ticket

@@ -157,7 +157,7 @@ func newRouter(s Services, d Deps) *router {
 	grpcreflect.Register(server)
 	compressors := newPageCompressors()
 	mux := &router{mux: http.NewServeMux(), wrap: func(h http.Handler) http.Handler {
-		return requireContentType(translateWebText(announceLength(compressors.compressPages(h))))
+		return requireContentType(screenTimeouts(translateWebText(announceLength(compressors.compressPages(h)))))
 	}}
 	connecthttp.Mount(mux, server,
 		connecthttp.WithCodecs(binaryCodec{codec.New(), shared.gunzip}, newJSONCodec(shared.gunzip)),
@@ -198,18 +198,18 @@ func newRouter(s Services, d Deps) *router {
 }
 
 // requireContentType explains an unsupported Content-Type, such as that of a plain `curl -d`.
-// Connect's own response has no body.
+// Connect's own response has no body. next gets the type in lower case.
 func requireContentType(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		is := r.Header.Get("Content-Type")
-		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok {
-			// A common misspelling that Connect rejects.
-			r.Header.Set("Content-Type", start+"charset=utf-8")
+		kind := strings.ToLower(is)
+		if start, ok := strings.CutSuffix(kind, "charset=utf8"); ok {
+			kind = start + "charset=utf-8" // a common misspelling that Connect rejects
 		}
-		if r.Header.Get("Connect-Timeout-Ms") == "" { // Connect rejects an empty value
-			r.Header.Del("Connect-Timeout-Ms")
+		if kind != is {
+			r.Header.Set("Content-Type", kind)
 		}
-		known := func(prefix string) bool { return strings.HasPrefix(strings.ToLower(is), prefix) }
+		known := func(prefix string) bool { return strings.HasPrefix(kind, prefix) }
 		if r.URL.Path == malachiv1connect.FetchServiceSubscribeProcedure && known("application/json") {
 			http.Error(w, "Subscribe is a stream and needs a Connect, gRPC or gRPC-Web client. "+
 				`With plain JSON, call Fetch in a loop with the last cursor and "waitMs":10000.`,

@@ -32,15 +32,15 @@ func TestLargeUnaryResponseHasAContentLength(t *testing.T) {
 	server := httptest.NewServer(handler)
 	defer server.Close()
 	for kind, body := range map[string]string{
-		"application/proto": "\n\x01t", "application/proto; charset=utf-8": "\n\x01t", "application/json": `{"topic":"t"}`,
+		"application/proto": "\n\x01t", "application/proto; charset=utf-8": "\n\x01t", "Application/Proto": "\n\x01t",
+		"application/json": `{"topic":"t"}`,
 	} {
 		url := server.URL + malachiv1connect.FetchServiceGetCursorProcedure
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
-		// An empty timeout is ignored.
-		req.Header = http.Header{"Content-Type": {kind}, "Accept-Encoding": {"identity"}, "Connect-Timeout-Ms": {""}}
+		req.Header = http.Header{"Content-Type": {kind}, "Accept-Encoding": {"identity"}}
 		res, err := server.Client().Do(req)
 		if err != nil {
 			t.Fatal(err)

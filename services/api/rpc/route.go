@@ -198,7 +198,7 @@ func admitPlain(
 		ctx, ticket, err := b.admit(r.Context(), c, call)
 		if err == nil {
 			defer func() { _ = ticket.End(ctx, nil) }()
-			err = ticket.Received(ctx, r)
+			err = cmp.Or(ticket.Received(ctx, r), b.checkExpiry())
 		}
 		if err != nil {
 			b.discard()

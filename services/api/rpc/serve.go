@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -177,7 +178,7 @@ func (s *server) serve(
 	inner, cancel := withResponseMargin(ctx)
 	defer cancel()
 	inner, ticket, err := b.admit(inner, s.Admission, call)
-	if err != nil {
+	if err := cmp.Or(err, b.checkExpiry()); err != nil {
 		return err
 	}
 	return handle(inner, ticket)

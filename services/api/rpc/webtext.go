@@ -36,7 +36,7 @@ var errNotBase64 error = &Error{
 // limits and charges apply to the same bytes as in the binary format.
 func translateWebText(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		codec, isText := strings.CutPrefix(strings.ToLower(r.Header.Get("Content-Type")), webTextType)
+		codec, isText := strings.CutPrefix(r.Header.Get("Content-Type"), webTextType)
 		if !isText {
 			next.ServeHTTP(w, r)
 			return
