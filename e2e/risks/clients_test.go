@@ -104,7 +104,6 @@ func chooseForm(r request) form {
 		out.Route = "/topics/" + r.name + "/partitions"
 		out.Steps = []step{click("Add partitions"), enter("spinbutton", "Partitions", r.argument)}
 	case r.action == "erase" && !r.isProtected:
-		out.Route = "/topics/" + r.name
 		out.Steps = []step{click("Erase key"), enter("textbox", "Key", r.argument)}
 	case r.action == "delete" && !r.isProtected:
 		out.Steps = []step{click("Delete")}
