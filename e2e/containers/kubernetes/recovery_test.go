@@ -28,8 +28,8 @@ func recoverQuorum(s *shell, clients *load) map[string][]int {
 	uploaded := clients.history()
 	s.run(`pod 0 tiering flush`)
 	clients.awaitProgress()
-	s.run(`kubectl delete --now pvc/data-logs-{1,2} pod/logs-{1,2}
-		kubectl wait pod/logs-0 --for=condition=Ready=false --timeout=3m`)
+	s.loseTwoVolumes()
+	s.run(`kubectl wait pod/logs-0 --for=condition=Ready=false --timeout=3m`)
 
 	s.step("recover the quorum")
 	plan := s.follow("Lost quorum", 0)
@@ -60,6 +60,13 @@ func recoverQuorum(s *shell, clients *load) map[string][]int {
 	}
 	clients.awaitConsumers(kept)
 	return kept
+}
+
+// loseTwoVolumes kills logs-1 and logs-2, and waits until both have new claims.
+func (s *shell) loseTwoVolumes() {
+	s.Helper()
+	s.run(`kubectl delete pvc/data-logs-{1,2} pod/logs-{1,2} --now --wait=false`)
+	s.await(`kubectl get pvc/data-logs-{1,2} pod/logs-{1,2} -o jsonpath='{.items[*].metadata.deletionTimestamp}'`, "^$")
 }
 
 // wantLossOnlyAtEnd checks that no surviving record follows a lost one of the same key.

@@ -32,8 +32,9 @@ func TestSalvage(t *testing.T) {
 	s.run(forwardPort + `seq 3 | malachi produce late`)
 
 	s.step("recover on logs-0")
-	s.follow("Lost quorum", 0, "logs-2", "logs-2 logs-3", "recover", "recover --without-comparing --lost "+lost)
-	s.run(`kubectl delete pvc/data-logs-{1,2} pod/logs-{1,2}`)
+	s.follow("Lost quorum", 0, "logs-2", "logs-2 logs-3", "=3", "=4",
+		"recover", "recover --without-comparing --lost "+lost)
+	s.loseTwoVolumes()
 	s.follow("Maintenance mode", 1)
 
 	s.step("salvage")
