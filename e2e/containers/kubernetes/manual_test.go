@@ -9,8 +9,9 @@ import (
 
 var (
 	deleteCommand = regexp.MustCompile("kubectl (?:-n {{.*?}} )?delete ([^`\n]*)")
-	// severalObjects matches a selector, a kind with two names, or two names with their kinds.
-	severalObjects = regexp.MustCompile(`-l |^\w+ \w\S* \w|^\w+/\S+ \w`)
+	// severalObjects matches a selector, a brace expansion, a kind with two names, or two names with
+	// their kinds.
+	severalObjects = regexp.MustCompile(`-l |--selector|--all|\{\d|\w+ \w\S* \w|\w+/\S+ \w`)
 )
 
 // kubectl 1.34 waits for deleted objects one after the other. It waits forever if the next one is
@@ -34,7 +35,7 @@ func TestInstructionsDoNotWaitForSeveralDeletions(t *testing.T) {
 			}
 		}
 		if !found {
-			t.Errorf("%s deletes several objects nowhere", path)
+			t.Errorf("%s has no command that deletes several objects", path)
 		}
 	}
 }
