@@ -9,8 +9,8 @@ import (
 
 var (
 	deleteCommand = regexp.MustCompile("kubectl (?:-n {{.*?}} )?delete ([^`\n]*)")
-	// severalObjects matches a selector, a brace expansion, a kind with two names, or two names with
-	// their kinds.
+	// severalObjects matches a selector, a brace expansion, a kind with two names, or two names
+	// with their kinds.
 	severalObjects = regexp.MustCompile(`-l |--selector|--all|\{\d|\w+ \w\S* \w|\w+/\S+ \w`)
 )
 
