@@ -2,6 +2,8 @@ module github.com/malachilog/malachi/deploy
 
 go 1.27.4
 
+toolchain go1.27.5
+
 require (
 	github.com/cert-manager/cert-manager v1.22.0
 	github.com/compose-spec/compose-go/v2 v2.18.0

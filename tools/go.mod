@@ -2,6 +2,8 @@ module github.com/malachilog/malachi/tools
 
 go 1.27.4
 
+toolchain go1.27.5
+
 require (
 	github.com/CycloneDX/cyclonedx-go v0.12.0
 	github.com/google/go-containerregistry v0.22.1
