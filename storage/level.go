@@ -12,7 +12,12 @@ type Level uint32
 
 // CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps.
 // In an older cluster, the build writes at that cluster's level.
-const CurrentLevel Level = 23
+const CurrentLevel Level = 24
+
+// FloorLevel is the lowest level at which a broker serves. It is the highest level of the previous
+// release, so that a cluster can be downgraded by one release. A broker raises an older cluster to
+// the floor when it starts. Only code that reads stored data needs to know the levels up to it.
+const FloorLevel Level = 23
 
 // LevelIf returns the level of a feature if it is used, and otherwise the first level.
 func LevelIf(isUsed bool, level Level) Level {
