@@ -531,12 +531,11 @@ type Grants struct {
 	Policy []string `protobuf:"bytes,5,rep,name=policy,proto3" json:"policy,omitempty"`
 	// Rights on the whole cluster.
 	Cluster ClusterRole `protobuf:"varint,6,opt,name=cluster,proto3,enum=malachi.v1.ClusterRole" json:"cluster,omitempty"`
-	// Patterns of Kafka groups to use. Their offsets also need `consume`. Needs feature level 15.
+	// Patterns of Kafka groups to use. Their offsets also need `consume`.
 	Group []string `protobuf:"bytes,7,rep,name=group,proto3" json:"group,omitempty"`
-	// Patterns of transactional IDs: those of Kafka producers, and the producers of Transact. Needs
-	// feature level 19.
+	// Patterns of transactional IDs: those of Kafka producers, and the producers of Transact.
 	Transaction []string `protobuf:"bytes,8,rep,name=transaction,proto3" json:"transaction,omitempty"`
-	// Patterns of the schema registry's subjects to change. Needs feature level 20.
+	// Patterns of the schema registry's subjects to change.
 	Subject       []string `protobuf:"bytes,9,rep,name=subject,proto3" json:"subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -638,25 +637,24 @@ func (x *Grants) GetSubject() []string {
 // A person, a program, or a set of people who sign in with OIDC.
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
-	// level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+	// 1 to 128 printable ASCII characters. It starts with a letter, a digit, `_` or `$`, and does not
 	// end with a space. The grants of `anonymous` apply to callers without a credential.
 	Name   string  `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Grants *Grants `protobuf:"bytes,2,opt,name=grants,proto3" json:"grants,omitempty"`
 	// At most 8.
 	Keys   []*ApiKey   `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
 	Limits *UserLimits `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
-	// An OIDC token that meets any of these conditions gets this user's grants. Each is `CLAIM=VALUE`,
-	// or, from feature level 7, `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A
-	// condition without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
+	// An OIDC token that meets any of these conditions gets this user's grants. Each is
+	// `CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A condition
+	// without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
 	Oidc []string `protobuf:"bytes,5,rep,name=oidc,proto3" json:"oidc,omitempty"`
 	// Output only. Changes whenever the user changes.
 	Version uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
 	// Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
-	// removes them. Needs feature level 18.
+	// removes them.
 	Passwords *Passwords `protobuf:"bytes,7,opt,name=passwords,proto3" json:"passwords,omitempty"`
 	// Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
-	// message removes them. Needs feature level 18.
+	// message removes them.
 	Certificates *Certificates `protobuf:"bytes,8,opt,name=certificates,proto3" json:"certificates,omitempty"`
 	// Output only. The ALLOW ACLs of the user's name and of its certificates.
 	Acls []*Acl `protobuf:"bytes,9,rep,name=acls,proto3" json:"acls,omitempty"`
@@ -856,8 +854,8 @@ type Passwords struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At most one for each mechanism.
 	Scram []*ScramVerifier `protobuf:"bytes,1,rep,name=scram,proto3" json:"scram,omitempty"`
-	// The only password that SASL PLAIN accepts; if unset, it accepts any. From feature level 21,
-	// PutUser sets this when it replaces one of two passwords, and keeps it while both stay the same.
+	// The only password that SASL PLAIN accepts; if unset, it accepts any. PutUser sets this when it
+	// replaces one of two passwords, and keeps it while both stay the same.
 	Plain         ScramMechanism `protobuf:"varint,2,opt,name=plain,proto3,enum=malachi.v1.ScramMechanism" json:"plain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1113,7 +1111,7 @@ type UserLimits struct {
 	// Concurrent calls and streams, except for a group member's Heartbeat, Commit and Leave.
 	OpenCalls uint32 `protobuf:"varint,3,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
 	// Active ranges of all topics that the user may manage, in the whole cluster. Creating a topic or
-	// splitting a range beyond it fails with LIMIT_EXCEEDED. Needs feature level 7.
+	// splitting a range beyond it fails with LIMIT_EXCEEDED.
 	Ranges        uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1325,19 +1323,19 @@ type WhoAmIResponse struct {
 	Claims []string `protobuf:"bytes,9,rep,name=claims,proto3" json:"claims,omitempty"`
 	// Why an OIDC token may match fewer users than expected, as text for people.
 	Hints []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
-	// Set if the credential is a token that was created with `read_keys`.
+	// Repeats `keys` if the token can only read one key or prefix.
 	ReadKeys *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	// The broker's `cluster_name` setting. While the mode is ENFORCE, it needs a credential.
 	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
 	// The ALLOW ACLs that apply in addition to `grants`. They are omitted for a token that has only
 	// some grants.
 	Acls []*Acl `protobuf:"bytes,13,rep,name=acls,proto3" json:"acls,omitempty"`
-	// For the names in the request. Brokers before 0.7.0 leave it unset.
+	// For the names in the request.
 	Permissions *Permissions `protobuf:"bytes,14,opt,name=permissions,proto3" json:"permissions,omitempty"`
 	// The DENY ACLs that limit `grants` and `acls`. They are omitted for a token that has only some
 	// grants, although they limit it too. While the mode is ENFORCE, they need a credential.
 	DenyAcls []*Acl `protobuf:"bytes,15,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
-	// Set if the credential is a token that was created with `keys`.
+	// Set if the credential is a token that is limited to some record keys.
 	Keys          *TokenKeys `protobuf:"bytes,16,opt,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1587,9 +1585,9 @@ type CreateTokenRequest struct {
 	Lifetime *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
 	// Who the token is for, up to 256 bytes. It appears in the audit log, and RevokeSubject names it.
 	Subject string `protobuf:"bytes,4,opt,name=subject,proto3" json:"subject,omitempty"`
-	// Let the token read only one record key or prefix. It needs feature level 10.
+	// Another spelling of `keys`, whose `read` has one key or prefix.
 	ReadKeys *ReadKeys `protobuf:"bytes,5,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
-	// Let the token read some record keys, and write others. It needs feature level 23.
+	// Let the token read some record keys, and write others.
 	Keys          *TokenKeys `protobuf:"bytes,6,opt,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1786,8 +1784,7 @@ func (x *KeySet) GetKeyPrefixes() []*Payload {
 	return nil
 }
 
-// A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
-// `key_prefix` is within the limit, and cannot use the RAW encoding.
+// A short form of TokenKeys whose `read` has one key or prefix, and which has no `write`.
 type ReadKeys struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic names or patterns, as in `Grants.read`.
@@ -2261,9 +2258,9 @@ type ListUsersRequest struct {
 	// Set this to confirm that the client makes no backup from this list alone, or saves the DENY
 	// ACLs of ListAcls with it. Without it, a list of all users fails while any DENY ACL exists.
 	AcceptDeny bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
-	// With `name`: also return `stored_bytes`. Brokers before 0.8.0 ignore this field in binary requests.
+	// With `name`: also return `stored_bytes`.
 	WithStoredBytes bool `protobuf:"varint,4,opt,name=with_stored_bytes,json=withStoredBytes,proto3" json:"with_stored_bytes,omitempty"`
-	// Also return `restored_version`. Brokers before 0.8.0 ignore this field in binary requests.
+	// Also return `restored_version`.
 	WithRestoredVersion bool `protobuf:"varint,5,opt,name=with_restored_version,json=withRestoredVersion,proto3" json:"with_restored_version,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -2502,7 +2499,7 @@ type ChangeAclsResponse struct {
 	// If the request has `delete` or `create_deny`: the brokers that did not confirm it within 5
 	// seconds.
 	UnconfirmedBrokers []string `protobuf:"bytes,1,rep,name=unconfirmed_brokers,json=unconfirmedBrokers,proto3" json:"unconfirmed_brokers,omitempty"`
-	// Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+	// Set if the request has DENY ACLs.
 	DenyApplied   bool `protobuf:"varint,2,opt,name=deny_applied,json=denyApplied,proto3" json:"deny_applied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

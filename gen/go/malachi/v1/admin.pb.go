@@ -406,8 +406,8 @@ type Topic struct {
 	// Number of Kafka partitions; 0 if the topic is elastic.
 	KafkaPartitions int32 `protobuf:"varint,11,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Settings that take precedence over the policy: `cleanup.policy`, `retention.ms` and
-	// `retention.bytes`, with the values that they have in Kafka. From feature level 18, it also has
-	// Kafka's other topic settings. `warnings` names those that have no effect.
+	// `retention.bytes`, with the values that they have in Kafka. It also has Kafka's other topic
+	// settings. `warnings` names those that have no effect.
 	Overrides map[string]string `protobuf:"bytes,12,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Which records the topic's policy and overrides keep, as text for people.
 	Keeps string `protobuf:"bytes,20,opt,name=keeps,proto3" json:"keeps,omitempty"`
@@ -429,7 +429,7 @@ type Topic struct {
 	// fits the keys of the topic's Kafka producers.
 	PartitionerProvisional bool `protobuf:"varint,25,opt,name=partitioner_provisional,json=partitionerProvisional,proto3" json:"partitioner_provisional,omitempty"`
 	// A writer has put a key into another partition than `partitioner` chooses. Naming a partitioner
-	// clears this. It needs feature level 22.
+	// clears this.
 	HasMisplacedKeys bool `protobuf:"varint,26,opt,name=has_misplaced_keys,json=hasMisplacedKeys,proto3" json:"has_misplaced_keys,omitempty"`
 	// With `has_misplaced_keys`: the partitioner that fits those keys; empty if none does.
 	FittingPartitioner string `protobuf:"bytes,27,opt,name=fitting_partitioner,json=fittingPartitioner,proto3" json:"fitting_partitioner,omitempty"`
@@ -440,7 +440,7 @@ type Topic struct {
 	// The number of ranges at which automatic merges stop, if `ranges` or `min_ranges` of UpdateTopic
 	// has set one. They also never undo a split that was not automatic.
 	MinRanges int32 `protobuf:"varint,60,opt,name=min_ranges,json=minRanges,proto3" json:"min_ranges,omitempty"`
-	// The last automatic split or merge; unset if there was none at feature level 23 or later.
+	// The last automatic split or merge; unset if there was none.
 	LastAutomaticResize *AutomaticResize `protobuf:"bytes,61,opt,name=last_automatic_resize,json=lastAutomaticResize,proto3" json:"last_automatic_resize,omitempty"`
 	// How the topic differs from a new topic with the same settings. `upgrade` in UpdateTopic ends these
 	// differences.
@@ -823,17 +823,17 @@ type CreateTopicRequest struct {
 	// If the name is taken, return that topic unchanged instead of TOPIC_EXISTS.
 	IfNotExists bool `protobuf:"varint,7,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
 	// 1 to 2048 creates a partitioned topic, which Kafka consumers can read. It excludes
-	// `initial_ranges`, and needs feature level 14.
+	// `initial_ranges`.
 	KafkaPartitions int32 `protobuf:"varint,8,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
-	// Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
-	// keep records longer than it does. The names and units of policy settings are accepted too, as
-	// in `retention_max_age` = `7d`, and are stored as Kafka's.
+	// Overrides of the policy, as in Topic. They need the policy's grant if they keep records longer
+	// than it does. The names and units of policy settings are accepted too, as in
+	// `retention_max_age` = `7d`, and are stored as Kafka's.
 	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-	// keys of Kafka producers (from feature level 21), or else `xxhash`.
+	// keys of Kafka producers, or else `xxhash`.
 	Partitioner string `protobuf:"bytes,10,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
-	// The lowest Kafka offset, below 2^53, for a topic that replaces a lost one. Consumers with a lower
-	// offset continue at its first record. It needs feature level 21; brokers before 0.6.0 ignore it.
+	// The lowest Kafka offset, below 2^53, for a topic that replaces a lost one. Consumers with a
+	// lower offset continue at its first record.
 	MinKafkaOffset int64 `protobuf:"varint,26,opt,name=min_kafka_offset,json=minKafkaOffset,proto3" json:"min_kafka_offset,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1179,7 +1179,7 @@ type DescribeTopicResponse struct {
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The vnode (metadata shard) that holds the topic's metadata.
 	Vnode *int32 `protobuf:"varint,13,opt,name=vnode,proto3,oneof" json:"vnode,omitempty"`
-	// With `with_kafka`, if the topic is partitioned. Brokers before 0.6.0 leave it unset.
+	// With `with_kafka`, if the topic is partitioned.
 	Kafka         *KafkaTopic `protobuf:"bytes,14,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1503,7 +1503,7 @@ type GetTopicStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 100 topic names.
 	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Also return the rate of each range. Brokers before 0.8.0 ignore this field in binary requests.
+	// Also return the rate of each range.
 	WithRanges    bool `protobuf:"varint,2,opt,name=with_ranges,json=withRanges,proto3" json:"with_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1611,8 +1611,8 @@ type TopicStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Number of retained records. It can be slightly high for segments that were restored, or sealed
-	// below feature level 10. Unset if the primary of a range did not respond.
+	// Number of retained records. It can be slightly high for segments that were restored, or that
+	// have no count of their control batches. Unset if the primary of a range did not respond.
 	Records *uint64 `protobuf:"varint,2,opt,name=records,proto3,oneof" json:"records,omitempty"`
 	// Size of the retained segments, local or tiered, after compression and before replication. Unset
 	// if the primary of a range did not respond.
@@ -1624,8 +1624,7 @@ type TopicStats struct {
 	// Number of offsets that the key index does not cover yet. Unset if the policy has no `key_index`,
 	// or if a broker that is online did not respond.
 	UnindexedOffsets *uint64 `protobuf:"varint,6,opt,name=unindexed_offsets,json=unindexedOffsets,proto3,oneof" json:"unindexed_offsets,omitempty"`
-	// With `with_ranges`: the active ranges, except those whose primary did not respond or is older
-	// than 0.8.0.
+	// With `with_ranges`: the active ranges, except those whose primary did not respond.
 	Ranges []*RangeStats `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Unset if the topic has no hot range, or if the rate of a range is unknown.
 	HotRange      *HotRange `protobuf:"bytes,8,opt,name=hot_range,json=hotRange,proto3" json:"hot_range,omitempty"`
@@ -1889,7 +1888,7 @@ type GetClusterStatsResponse struct {
 	Fetched *Throughput `protobuf:"bytes,2,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	// IDs of the brokers that did not respond. The rates lack their traffic.
 	UnreachableBrokers []string `protobuf:"bytes,3,rep,name=unreachable_brokers,json=unreachableBrokers,proto3" json:"unreachable_brokers,omitempty"`
-	// Number of open feeds on the brokers that responded. Unset if one of them is older than 0.8.0.
+	// Number of open feeds on the brokers that responded.
 	OpenFeeds     *uint64 `protobuf:"varint,4,opt,name=open_feeds,json=openFeeds,proto3,oneof" json:"open_feeds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2384,22 +2383,22 @@ type UpdateTopicRequest struct {
 	// Sets these overrides of the policy, as in CreateTopicRequest, and keeps the others. The value
 	// `inherit` removes an override.
 	Overrides map[string]string `protobuf:"bytes,8,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-	// request is refused below feature level 16. It also lets a compacted topic inherit a shorter
-	// retention. Together with `policy` or `overrides`, it ends a hold.
+	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day. It also
+	// lets a compacted topic inherit a shorter retention. Together with `policy` or `overrides`, it
+	// ends a hold.
 	ConfirmDeletion bool `protobuf:"varint,20,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// Changes the partitioner, as in Topic. Existing records stay in their partitions.
 	Partitioner *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
-	// If set, update the topic only if it has this UID. Brokers before 0.5.0 ignore it.
+	// If set, update the topic only if it has this UID.
 	Uid string `protobuf:"bytes,22,opt,name=uid,proto3" json:"uid,omitempty"`
 	// Stops automatic merges at this many ranges, 1 to 2048, without splitting any. `ranges` also
-	// sets this minimum. Needs feature level 23.
+	// sets this minimum.
 	MinRanges *int32 `protobuf:"varint,23,opt,name=min_ranges,json=minRanges,proto3,oneof" json:"min_ranges,omitempty"`
-	// Accepts overrides that make a protected topic keep less, and holds the deletion for a day, as for
-	// a policy. Otherwise they are refused. There is no hold if the request also has `confirm_deletion`,
-	// or removes the protection. It needs the grant `manage`. Brokers before 0.8.0 ignore it.
+	// Accepts overrides that make a protected topic keep less, and holds the deletion for a day, as
+	// for a policy. Otherwise they are refused. There is no hold if the request also has
+	// `confirm_deletion`, or removes the protection. It needs the grant `manage`.
 	AllowHold bool `protobuf:"varint,24,opt,name=allow_hold,json=allowHold,proto3" json:"allow_hold,omitempty"`
-	// Ends the topic's `legacy_behaviors`. Brokers before 0.8.0 ignore it.
+	// Ends the topic's `legacy_behaviors`.
 	Upgrade       bool `protobuf:"varint,25,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3552,7 +3551,7 @@ type TrimTopicRequest struct {
 	// In each listed Kafka partition, delete the records below this offset.
 	BeforeKafkaOffsets map[int32]int64 `protobuf:"bytes,6,rep,name=before_kafka_offsets,json=beforeKafkaOffsets,proto3" json:"before_kafka_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Succeed even if the bucket cannot record the trim now, as Kafka's DeleteRecords does. Until it
-	// has, a restore brings the records back. It is ignored below feature level 21.
+	// has, a restore brings the records back.
 	BucketOptional bool `protobuf:"varint,7,opt,name=bucket_optional,json=bucketOptional,proto3" json:"bucket_optional,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -4098,12 +4097,20 @@ type GetClusterStatusResponse struct {
 	AccessMode AccessMode `protobuf:"varint,9,opt,name=access_mode,json=accessMode,proto3,enum=malachi.v1.AccessMode" json:"access_mode,omitempty"`
 	// Which broker or zone can fail now.
 	Redundancy *Redundancy `protobuf:"bytes,10,opt,name=redundancy,proto3" json:"redundancy,omitempty"`
-	// Set with `include_health`, unless the broker is too old to assess it.
+	// Set with `include_health`.
 	Health *ClusterHealth `protobuf:"bytes,11,opt,name=health,proto3" json:"health,omitempty"`
 	// The responding broker's `cluster_name` setting, if any.
-	ClusterName   string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
+	// When the cluster raises its feature level automatically to `next_level`. From then on, it
+	// cannot be downgraded. Unset if no raise is scheduled.
+	LevelRisesAt *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=level_rises_at,json=levelRisesAt,proto3" json:"level_rises_at,omitempty"`
+	// The level that every registered broker supports, if it is higher than the cluster's.
+	// Otherwise 0.
+	NextLevel uint32 `protobuf:"varint,14,opt,name=next_level,json=nextLevel,proto3" json:"next_level,omitempty"`
+	// The time until which the automatic raise is postponed. Unset if it is not postponed.
+	LevelPostponedUntil *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=level_postponed_until,json=levelPostponedUntil,proto3" json:"level_postponed_until,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *GetClusterStatusResponse) Reset() {
@@ -4220,6 +4227,27 @@ func (x *GetClusterStatusResponse) GetClusterName() string {
 	return ""
 }
 
+func (x *GetClusterStatusResponse) GetLevelRisesAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LevelRisesAt
+	}
+	return nil
+}
+
+func (x *GetClusterStatusResponse) GetNextLevel() uint32 {
+	if x != nil {
+		return x.NextLevel
+	}
+	return 0
+}
+
+func (x *GetClusterStatusResponse) GetLevelPostponedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LevelPostponedUntil
+	}
+	return nil
+}
+
 // The health of the cluster, as the responding broker sees it.
 type ClusterHealth struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4231,7 +4259,7 @@ type ClusterHealth struct {
 	// The problems, starting with those that affect writes. One that follows from another is omitted.
 	Causes []*HealthCause `protobuf:"bytes,4,rep,name=causes,proto3" json:"causes,omitempty"`
 	// Number of calls that the responding brokers have refused in the last five minutes. This and the
-	// following fields do not affect `state`. Brokers before 0.7.0 leave them unset.
+	// following fields do not affect `state`.
 	RefusedCalls uint64 `protobuf:"varint,5,opt,name=refused_calls,json=refusedCalls,proto3" json:"refused_calls,omitempty"`
 	// How many of those calls were writes.
 	RefusedWrites uint64 `protobuf:"varint,6,opt,name=refused_writes,json=refusedWrites,proto3" json:"refused_writes,omitempty"`
@@ -4244,7 +4272,7 @@ type ClusterHealth struct {
 	// Risks that can be intended or temporary, such as a setting that differs between brokers. The
 	// summary includes their texts.
 	Warnings []*HealthCause `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	// The ten busiest hot ranges. Brokers before 0.8.0 report none.
+	// The ten busiest hot ranges.
 	HotRanges     []*HotRange `protobuf:"bytes,11,rep,name=hot_ranges,json=hotRanges,proto3" json:"hot_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4982,7 +5010,7 @@ type Broker struct {
 	// The broker's `slot` setting, if any.
 	Slot string `protobuf:"bytes,14,opt,name=slot,proto3" json:"slot,omitempty"`
 	// The name under which the status, the console and the metrics show the broker: the host of its
-	// API, with the port if any brokers share a host. Brokers before 0.7.0 leave it unset.
+	// API, with the port if any brokers share a host.
 	Name          string `protobuf:"bytes,15,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5427,32 +5455,29 @@ type PolicySettings struct {
 	// Stop automatic splits at this many ranges, 1 to 2048. 1 disables automatic splits and merges.
 	MaxRanges *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
 	// Split ranges for a consumer group that falls behind while two or more members are idle. On by
-	// default in clusters that were created at feature level 23 or later; needs that level.
+	// default in a new cluster. An upgraded cluster keeps its default, which can be off.
 	SplitForConsumers *bool `protobuf:"varint,27,opt,name=split_for_consumers,json=splitForConsumers,proto3,oneof" json:"split_for_consumers,omitempty"`
-	// Merge automatically split ranges that have been quiet for this long. The default is a day in
-	// clusters that were created at feature level 23 or later, and otherwise off; needs that level.
+	// Merge automatically split ranges that have been quiet for this long. The default is a day in a
+	// new cluster. An upgraded cluster keeps its default, which can be off.
 	MergeAfter *MaxAge `protobuf:"bytes,28,opt,name=merge_after,json=mergeAfter,proto3" json:"merge_after,omitempty"`
-	// Delete a consumer group that has had no members for this long. Off by default; needs feature
-	// level 4.
+	// Delete a consumer group that has had no members for this long. Off by default.
 	GroupMaxIdle *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
-	// Index the keys of records, so that a read by key needs no scan. Off by default; needs feature
-	// level 10.
+	// Index the keys of records, so that a read by key needs no scan. Off by default.
 	KeyIndex *bool `protobuf:"varint,21,opt,name=key_index,json=keyIndex,proto3,oneof" json:"key_index,omitempty"`
 	// Keep only the last record of each key, and all records without a key. It needs tiering. Off by
-	// default; needs feature level 12.
+	// default.
 	Compaction *bool `protobuf:"varint,22,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
 	// How long compaction keeps a tombstone after it has removed the values of its key. Off by
-	// default, which keeps tombstones; needs feature level 12.
+	// default, which keeps tombstones.
 	TombstoneRetention *MaxAge `protobuf:"bytes,23,opt,name=tombstone_retention,json=tombstoneRetention,proto3" json:"tombstone_retention,omitempty"`
 	// Refuse a record whose key does not fit a schema of the subject TOPIC-key. Records without a key
-	// are accepted. Off by default; needs feature level 20.
+	// are accepted. Off by default.
 	ValidateKeys *bool `protobuf:"varint,24,opt,name=validate_keys,json=validateKeys,proto3,oneof" json:"validate_keys,omitempty"`
 	// Refuse a record whose value does not fit a schema of the subject TOPIC-value. Tombstones are
-	// accepted. Off by default; needs feature level 20.
+	// accepted. Off by default.
 	ValidateValues *bool `protobuf:"varint,25,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
 	// Size limit of a record: 1 MiB, which is the default, to 7936 KiB. Above 1 MiB, longer keys and
-	// more headers are allowed too. Go SDKs before 0.6.0 cannot read such records. Needs feature
-	// level 21.
+	// more headers are allowed too.
 	RecordMaxBytes *uint64 `protobuf:"varint,26,opt,name=record_max_bytes,json=recordMaxBytes,proto3,oneof" json:"record_max_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -6145,7 +6170,7 @@ type CreatePolicyRequest struct {
 	// As in UpdatePolicyRequest. It matters only for the topics of a policy that was deleted by force.
 	ConfirmDeletion bool `protobuf:"varint,4,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// Names of settings to inherit. It matters only for the retention of a policy with compaction,
-	// which is otherwise off from feature level 23.
+	// which is otherwise off.
 	Unset         []string `protobuf:"bytes,5,rep,name=unset,proto3" json:"unset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6368,9 +6393,9 @@ type UpdatePolicyRequest struct {
 	Settings *PolicySettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Names of settings to reset to their inherited values.
 	Unset []string `protobuf:"bytes,4,rep,name=unset,proto3" json:"unset,omitempty"`
-	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-	// request is refused below feature level 16. It also lets compacted topics inherit a shorter
-	// retention, and ends the holds on earlier changes of the settings that the request names.
+	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day. It also
+	// lets compacted topics inherit a shorter retention, and ends the holds on earlier changes of the
+	// settings that the request names.
 	ConfirmDeletion bool `protobuf:"varint,5,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// The request makes the policy match a declaration, as in Terraform. A setting in `unset` then
 	// counts as never named, so a policy with compaction does not inherit that retention.
@@ -6742,10 +6767,10 @@ type PreviewPolicyResponse struct {
 	Warnings []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// How the change can lose records.
 	Risks []*Risk `protobuf:"bytes,5,rep,name=risks,proto3" json:"risks,omitempty"`
-	// False from brokers before 0.7.0, which report no risks.
+	// Always true.
 	RisksAssessed bool `protobuf:"varint,6,opt,name=risks_assessed,json=risksAssessed,proto3" json:"risks_assessed,omitempty"`
-	// If the change turns compaction on below feature level 23: the settings to add to it, so that no
-	// inherited retention deletes the last record of a key.
+	// Always unset: a change that turns compaction on also turns off the retention that it does not
+	// name.
 	SuggestedSettings *PolicySettings `protobuf:"bytes,7,opt,name=suggested_settings,json=suggestedSettings,proto3" json:"suggested_settings,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -6830,7 +6855,7 @@ func (x *PreviewPolicyResponse) GetSuggestedSettings() *PolicySettings {
 	return nil
 }
 
-// The topics that keep less after a change. Versions before 0.5.0 leave it unset.
+// The topics that keep less after a change.
 type Reductions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of such topics.
@@ -7603,7 +7628,10 @@ func (x *SegmentCopy) GetFault() string {
 type RaiseLevelRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new feature level.
-	Level         int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	Level int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	// Instead of raising the level, postpones its automatic raise until this long from now. It
+	// replaces an earlier postponement, and a duration of zero ends it. `level` must be 0.
+	Postpone      *durationpb.Duration `protobuf:"bytes,2,opt,name=postpone,proto3" json:"postpone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7645,12 +7673,24 @@ func (x *RaiseLevelRequest) GetLevel() int32 {
 	return 0
 }
 
+func (x *RaiseLevelRequest) GetPostpone() *durationpb.Duration {
+	if x != nil {
+		return x.Postpone
+	}
+	return nil
+}
+
 type RaiseLevelResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The feature level after the call.
-	Level         int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Level int32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	// When the cluster raises its feature level automatically. From then on, it cannot be downgraded.
+	// Unset if no raise is scheduled.
+	LevelRisesAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=level_rises_at,json=levelRisesAt,proto3" json:"level_rises_at,omitempty"`
+	// The time until which the automatic raise is postponed. Unset if it is not postponed.
+	LevelPostponedUntil *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=level_postponed_until,json=levelPostponedUntil,proto3" json:"level_postponed_until,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *RaiseLevelResponse) Reset() {
@@ -7688,6 +7728,20 @@ func (x *RaiseLevelResponse) GetLevel() int32 {
 		return x.Level
 	}
 	return 0
+}
+
+func (x *RaiseLevelResponse) GetLevelRisesAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LevelRisesAt
+	}
+	return nil
+}
+
+func (x *RaiseLevelResponse) GetLevelPostponedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LevelPostponedUntil
+	}
+	return nil
 }
 
 var File_malachi_v1_admin_proto protoreflect.FileDescriptor
@@ -8062,7 +8116,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"_lost_from\"m\n" +
 	"\x17GetClusterStatusRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12%\n" +
-	"\x0einclude_health\x18\x02 \x01(\bR\rincludeHealth\"\xfd\x03\n" +
+	"\x0einclude_health\x18\x02 \x01(\bR\rincludeHealth\"\xae\x05\n" +
 	"\x18GetClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
@@ -8080,7 +8134,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
 	"redundancy\x121\n" +
 	"\x06health\x18\v \x01(\v2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xc8\x05\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\x12@\n" +
+	"\x0elevel_rises_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\flevelRisesAt\x12\x1d\n" +
+	"\n" +
+	"next_level\x18\x0e \x01(\rR\tnextLevel\x12N\n" +
+	"\x15level_postponed_until\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil\"\xc8\x05\n" +
 	"\rClusterHealth\x125\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n" +
 	"\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n" +
@@ -8398,11 +8456,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\fverified_end\x18\x03 \x01(\x04H\x00R\vverifiedEnd\x88\x01\x01\x12\x16\n" +
 	"\x06intact\x18\x04 \x01(\bR\x06intact\x12\x14\n" +
 	"\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n" +
-	"\r_verified_end\")\n" +
+	"\r_verified_end\"`\n" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level\x125\n" +
+	"\bpostpone\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bpostpone\"\xbc\x01\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\xbe\x1d\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level\x12@\n" +
+	"\x0elevel_rises_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\flevelRisesAt\x12N\n" +
+	"\x15level_postponed_until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil2\xbe\x1d\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
@@ -8698,157 +8759,162 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	117, // 70: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
 	59,  // 71: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
 	55,  // 72: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	4,   // 73: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	5,   // 74: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	58,  // 75: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	56,  // 76: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	57,  // 77: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	57,  // 78: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	58,  // 79: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	22,  // 80: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
-	112, // 81: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
-	61,  // 82: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	60,  // 83: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	60,  // 84: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	61,  // 85: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	114, // 86: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	106, // 87: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	107, // 88: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	111, // 89: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	65,  // 90: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	114, // 91: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	69,  // 92: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	70,  // 93: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	114, // 94: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	69,  // 95: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	70,  // 96: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	70,  // 97: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	71,  // 98: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	69,  // 99: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
-	69,  // 100: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	69,  // 101: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	114, // 102: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	68,  // 103: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	68,  // 104: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	108, // 105: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	111, // 106: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	72,  // 107: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	68,  // 108: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	72,  // 109: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	85,  // 110: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	72,  // 111: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	68,  // 112: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	72,  // 113: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	85,  // 114: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	68,  // 115: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	111, // 116: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	83,  // 117: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	87,  // 118: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	85,  // 119: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	36,  // 120: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	68,  // 121: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	86,  // 122: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	109, // 123: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	89,  // 124: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	89,  // 125: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	89,  // 126: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	88,  // 127: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	63,  // 128: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	52,  // 129: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	96,  // 130: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	9,   // 131: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	11,  // 132: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	13,  // 133: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	18,  // 134: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	23,  // 135: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	118, // 136: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	31,  // 137: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	34,  // 138: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	37,  // 139: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	39,  // 140: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	42,  // 141: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	44,  // 142: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	46,  // 143: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	48,  // 144: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	50,  // 145: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	66,  // 146: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	53,  // 147: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	73,  // 148: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	75,  // 149: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	77,  // 150: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	79,  // 151: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	81,  // 152: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	83,  // 153: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	90,  // 154: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	92,  // 155: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	94,  // 156: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	27,  // 157: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	29,  // 158: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	97,  // 159: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	119, // 160: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	120, // 161: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	121, // 162: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	122, // 163: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	123, // 164: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	124, // 165: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	125, // 166: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	126, // 167: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	127, // 168: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	128, // 169: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	129, // 170: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	130, // 171: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	131, // 172: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	132, // 173: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	133, // 174: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	10,  // 175: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	12,  // 176: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	14,  // 177: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	19,  // 178: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	24,  // 179: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	134, // 180: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	33,  // 181: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	35,  // 182: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	38,  // 183: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	40,  // 184: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	43,  // 185: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	45,  // 186: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	47,  // 187: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	49,  // 188: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	51,  // 189: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	67,  // 190: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	54,  // 191: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	74,  // 192: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	76,  // 193: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	78,  // 194: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	80,  // 195: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	82,  // 196: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	84,  // 197: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	91,  // 198: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	93,  // 199: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	95,  // 200: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	28,  // 201: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	30,  // 202: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	98,  // 203: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	135, // 204: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	136, // 205: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	137, // 206: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	138, // 207: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	139, // 208: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	140, // 209: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	141, // 210: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	142, // 211: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	143, // 212: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	144, // 213: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	145, // 214: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	146, // 215: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	147, // 216: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	148, // 217: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	149, // 218: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	175, // [175:219] is the sub-list for method output_type
-	131, // [131:175] is the sub-list for method input_type
-	131, // [131:131] is the sub-list for extension type_name
-	131, // [131:131] is the sub-list for extension extendee
-	0,   // [0:131] is the sub-list for field type_name
+	109, // 73: malachi.v1.GetClusterStatusResponse.level_rises_at:type_name -> google.protobuf.Timestamp
+	109, // 74: malachi.v1.GetClusterStatusResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
+	4,   // 75: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	5,   // 76: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	58,  // 77: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	56,  // 78: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	57,  // 79: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	57,  // 80: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	58,  // 81: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	22,  // 82: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
+	112, // 83: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
+	61,  // 84: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	60,  // 85: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	60,  // 86: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	61,  // 87: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	114, // 88: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	106, // 89: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	107, // 90: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	111, // 91: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	65,  // 92: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	114, // 93: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	69,  // 94: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 95: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	114, // 96: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	69,  // 97: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 98: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	70,  // 99: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	71,  // 100: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	69,  // 101: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
+	69,  // 102: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	69,  // 103: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	114, // 104: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	68,  // 105: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	68,  // 106: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	108, // 107: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	111, // 108: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	72,  // 109: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	68,  // 110: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 111: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 112: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	72,  // 113: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	68,  // 114: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 115: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 116: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	68,  // 117: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	111, // 118: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	83,  // 119: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	87,  // 120: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	85,  // 121: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	36,  // 122: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	68,  // 123: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	86,  // 124: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	109, // 125: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	89,  // 126: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	89,  // 127: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	89,  // 128: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	88,  // 129: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	63,  // 130: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	52,  // 131: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	96,  // 132: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	114, // 133: malachi.v1.RaiseLevelRequest.postpone:type_name -> google.protobuf.Duration
+	109, // 134: malachi.v1.RaiseLevelResponse.level_rises_at:type_name -> google.protobuf.Timestamp
+	109, // 135: malachi.v1.RaiseLevelResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
+	9,   // 136: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	11,  // 137: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	13,  // 138: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	18,  // 139: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	23,  // 140: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	118, // 141: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	31,  // 142: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	34,  // 143: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	37,  // 144: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	39,  // 145: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	42,  // 146: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	44,  // 147: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	46,  // 148: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	48,  // 149: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	50,  // 150: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	66,  // 151: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	53,  // 152: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	73,  // 153: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	75,  // 154: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	77,  // 155: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	79,  // 156: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	81,  // 157: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	83,  // 158: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	90,  // 159: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	92,  // 160: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	94,  // 161: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	27,  // 162: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	29,  // 163: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	97,  // 164: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	119, // 165: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	120, // 166: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	121, // 167: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	122, // 168: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	123, // 169: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	124, // 170: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	125, // 171: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	126, // 172: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	127, // 173: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	128, // 174: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	129, // 175: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	130, // 176: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	131, // 177: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	132, // 178: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	133, // 179: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	10,  // 180: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	12,  // 181: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	14,  // 182: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	19,  // 183: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	24,  // 184: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	134, // 185: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	33,  // 186: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	35,  // 187: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	38,  // 188: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	40,  // 189: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	43,  // 190: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	45,  // 191: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	47,  // 192: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	49,  // 193: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	51,  // 194: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	67,  // 195: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	54,  // 196: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	74,  // 197: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	76,  // 198: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	78,  // 199: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	80,  // 200: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	82,  // 201: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	84,  // 202: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	91,  // 203: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	93,  // 204: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	95,  // 205: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	28,  // 206: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	30,  // 207: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	98,  // 208: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	135, // 209: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	136, // 210: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	137, // 211: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	138, // 212: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	139, // 213: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	140, // 214: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	141, // 215: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	142, // 216: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	143, // 217: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	144, // 218: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	145, // 219: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	146, // 220: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	147, // 221: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	148, // 222: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	149, // 223: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	180, // [180:224] is the sub-list for method output_type
+	136, // [136:180] is the sub-list for method input_type
+	136, // [136:136] is the sub-list for extension type_name
+	136, // [136:136] is the sub-list for extension extendee
+	0,   // [0:136] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

@@ -666,7 +666,6 @@ type Header struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value *Payload               `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Marks the value as null, which Kafka distinguishes from an empty one. `value` is then empty.
-	// Below feature level 16, a broker can store an empty value instead.
 	Null          bool `protobuf:"varint,3,opt,name=null,proto3" json:"null,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -735,16 +734,13 @@ type Record struct {
 	// The topic that the record was read from, set by `malachi consume -o json` when it reads several
 	// topics. Produce ignores it: records always go to the topic of the request.
 	Topic string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing. It
-	// needs feature level 11: older brokers ignore this field in binary requests, and store an empty
-	// value.
+	// Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing.
 	Tombstone bool `protobuf:"varint,6,opt,name=tombstone,proto3" json:"tombstone,omitempty"`
 	// The Kafka partition that the record was read from, set by `malachi consume -o json`. Produce
 	// ignores it.
 	Partition *int32 `protobuf:"varint,7,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
-	// tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
-	// ignore this field in binary requests.
+	// tombstone then deletes its key only in this partition.
 	ToPartition *int32 `protobuf:"varint,8,opt,name=to_partition,json=toPartition,proto3,oneof" json:"to_partition,omitempty"`
 	// The Kafka offset that the record was read from, set by `malachi consume -o json`. Produce
 	// ignores it.

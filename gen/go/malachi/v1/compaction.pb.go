@@ -81,7 +81,7 @@ func (Erasure_State) EnumDescriptor() ([]byte, []int) {
 type Erasure_Marker int32
 
 const (
-	// The broker is older than 0.6.0, or no longer lists the erasure.
+	// The broker no longer lists the erasure.
 	Erasure_MARKER_UNSPECIFIED Erasure_Marker = 0
 	// It stays like any other tombstone, usually because the policy has no `tombstone_retention`.
 	Erasure_KEPT Erasure_Marker = 1
@@ -243,8 +243,7 @@ type EraseKeyRequest struct {
 	// header. Consumers need it to decode the key. It has at most 256 bytes, and selects no records.
 	KeySchemaHeader []byte `protobuf:"bytes,5,opt,name=key_schema_header,json=keySchemaHeader,proto3" json:"key_schema_header,omitempty"`
 	// Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-	// topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey. Brokers
-	// before 0.7.0 refuse the request.
+	// topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
 	DecodedKey *Payload `protobuf:"bytes,6,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
 	// With `decoded_key`: the full name of the key's record or message, if several types have it.
 	KeyType string `protobuf:"bytes,7,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
@@ -253,8 +252,8 @@ type EraseKeyRequest struct {
 	// With `decoded_key`: erase even if the schemas of some keys are not available.
 	AcceptUndecoded bool `protobuf:"varint,9,opt,name=accept_undecoded,json=acceptUndecoded,proto3" json:"accept_undecoded,omitempty"`
 	// How long the tombstone stays after the records are removed, instead of the policy's
-	// `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
-	// the default is a week while no policy or override sets a retention for tombstones.
+	// `tombstone_retention`. The default is a week while no policy or override sets a retention for
+	// tombstones.
 	MarkerRetention *durationpb.Duration `protobuf:"bytes,10,opt,name=marker_retention,json=markerRetention,proto3" json:"marker_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -368,12 +367,12 @@ type EraseKeyResponse struct {
 	ErasureId uint64 `protobuf:"varint,2,opt,name=erasure_id,json=erasureId,proto3" json:"erasure_id,omitempty"`
 	// Human-readable places that may hold copies, and that an erasure cannot reach.
 	OutOfReach []string `protobuf:"bytes,3,rep,name=out_of_reach,json=outOfReach,proto3" json:"out_of_reach,omitempty"`
-	// Whether the tombstone gets `key_schema_header`. Brokers before 0.6.0 ignore that field.
+	// Whether the tombstone gets `key_schema_header`.
 	HasKeySchemaHeader bool `protobuf:"varint,4,opt,name=has_key_schema_header,json=hasKeySchemaHeader,proto3" json:"has_key_schema_header,omitempty"`
 	// The bucket does not record the erasure yet, so a restore would not resume it.
 	IsBackupPending bool `protobuf:"varint,5,opt,name=is_backup_pending,json=isBackupPending,proto3" json:"is_backup_pending,omitempty"`
 	// The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
-	// pass. Brokers before 0.7.0 return none.
+	// pass.
 	Forms []*KeyForm `protobuf:"bytes,6,rep,name=forms,proto3" json:"forms,omitempty"`
 	// Why the erasure may miss records.
 	Warnings      []*KeyProblem `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
@@ -722,9 +721,9 @@ type Erasure struct {
 	// Number of the cluster's other buckets that could not be searched. They still hold the records if
 	// the topic once used them.
 	UnreachedBuckets uint32 `protobuf:"varint,23,opt,name=unreached_buckets,json=unreachedBuckets,proto3" json:"unreached_buckets,omitempty"`
-	// Number of records, other than tombstones, that the EraseKey call has removed so far. All erasures
-	// of one call, in all partitions and encodings, show the same total. It omits records that
-	// retention or compaction removed first. Unset if the call was made below feature level 22.
+	// Number of records, other than tombstones, that the EraseKey call has removed so far. All
+	// erasures of one call, in all partitions and encodings, show the same total. It omits records
+	// that retention or compaction removed first. Unset if the erasure has no count.
 	RemovedRecords *uint64 `protobuf:"varint,24,opt,name=removed_records,json=removedRecords,proto3,oneof" json:"removed_records,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -42,7 +42,7 @@ type ProduceIfRequest struct {
 	//	*ProduceIfRequest_IfAbsent
 	Condition isProduceIfRequest_Condition `protobuf_oneof:"condition"`
 	// An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
-	// attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+	// attempt in the key's history.
 	Retry         bool `protobuf:"varint,7,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

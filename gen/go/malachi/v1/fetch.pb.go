@@ -201,7 +201,6 @@ type Filter struct {
 	UnescapeJson bool `protobuf:"varint,7,opt,name=unescape_json,json=unescapeJson,proto3" json:"unescape_json,omitempty"`
 	// The whole key in any encoding: the JSON that `decode` shows, or a string without its quotes. A
 	// key without a schema must equal these bytes. All ranges are read. It does not need `decode`.
-	// Older brokers ignore it, so check `decoding.matched_keys`.
 	DecodedKey    *Payload `protobuf:"bytes,8,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -299,7 +298,7 @@ type FetchRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Cursor from an earlier response; empty uses `start`. PARTITION@OFFSET, such as `2@20000`, reads
 	// only that Kafka partition, as a Kafka consumer does, and returns a cursor of the same form.
-	// That fails with CONFLICT in an elastic topic, and with INVALID_CURSOR at an older broker.
+	// That fails with CONFLICT in an elastic topic.
 	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Start position, used if `cursor` is empty.
 	Start *StartPosition `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
@@ -307,7 +306,7 @@ type FetchRequest struct {
 	// one.
 	MaxRecords int32 `protobuf:"varint,4,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// Maximum payload bytes per page, up to 8 MiB; 0 means 1 MiB. The first record is returned
-	// whatever its size. From 0.6.0, the encoding RAW allows 12 MiB.
+	// whatever its size. The encoding RAW allows 12 MiB.
 	MaxBytes int32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// Long poll: wait this long for the first record, up to 60000. 0 returns immediately.
 	WaitMs int32 `protobuf:"varint,6,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
@@ -324,7 +323,7 @@ type FetchRequest struct {
 	Filter *Filter `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
 	// With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
 	// are converted. In version 1, a tombstone is a record with an empty value. Large records need
-	// version 3: for an older client, the page ends before such a batch, and the next fails with
+	// version 3: with a lower version, the page ends before such a batch, and the next fails with
 	// CONFLICT. Version 4 holds compressed Kafka batches.
 	BatchVersion uint32 `protobuf:"varint,12,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
 	// Return keys and values in the wire format of a schema registry as JSON, in the form that
@@ -333,11 +332,10 @@ type FetchRequest struct {
 	Decode bool `protobuf:"varint,13,opt,name=decode,proto3" json:"decode,omitempty"`
 	// Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
 	// needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
-	// cursor always returns one. Below feature level 22, the cursor is an ordinary one.
+	// cursor always returns one.
 	KeyCursor bool `protobuf:"varint,14,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
-	// A random number that a consumer keeps. It selects the range whose primary the response's `server`
-	// names, so that the consumers of a topic spread over the brokers. In JSON, brokers before 0.8.0
-	// refuse it.
+	// A random number that a consumer keeps. It selects the range whose primary the response's
+	// `server` names, so that the consumers of a topic spread over the brokers.
 	HintSeed      uint32 `protobuf:"varint,15,opt,name=hint_seed,json=hintSeed,proto3" json:"hint_seed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -494,12 +492,12 @@ type FetchResponse struct {
 	// Routing hint: base URL of the primary of one of the ranges read, if it is another broker.
 	Server string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
 	// Only from Poll: where `records` are stored, in the same order. A group member needs this to
-	// commit part of a page. Older brokers omit it.
+	// commit part of a page.
 	Spans []*RecordSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`
 	// Bytes that the filter scanned, which count against the read rate. Unset if no filter was
-	// applied: older brokers ignore it.
+	// applied.
 	ScannedBytes *int64 `protobuf:"varint,8,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
-	// Set if `decode` or `filter.decoded_key` was applied: older brokers ignore them.
+	// Set if `decode` or `filter.decoded_key` was applied.
 	Decoding      *DecodeReport `protobuf:"bytes,9,opt,name=decoding,proto3" json:"decoding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -826,7 +824,7 @@ type FetchedRecord struct {
 	// With `decode`: set if the value names a schema.
 	ValueSchema *SchemaUse `protobuf:"bytes,12,opt,name=value_schema,json=valueSchema,proto3" json:"value_schema,omitempty"`
 	// The record is the tombstone of an erasure: delete your copies of the key's earlier records. No
-	// client can write one. Brokers before 0.8.0 do not set this.
+	// client can write one.
 	EraseMarker   bool `protobuf:"varint,13,opt,name=erase_marker,json=eraseMarker,proto3" json:"erase_marker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1385,7 +1383,7 @@ type GetCursorResponse struct {
 	Cursor string                 `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Base URLs of the brokers, as in GetRoutesResponse.
 	Servers []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
-	// The request had `timestamp`. Check this, because brokers before 0.6.0 ignore that field.
+	// The request had `timestamp`.
 	ByTimestamp   bool `protobuf:"varint,3,opt,name=by_timestamp,json=byTimestamp,proto3" json:"by_timestamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -43,8 +43,8 @@ type PollRequest struct {
 	Name string `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
 	// When joining: the session timeout, as in JoinRequest.
 	SessionMs int32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	// Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
-	// as many as the member processes well within its session, up to 1000.
+	// Maximum records per page, as in FetchRequest. With 0, the broker chooses as many as the member
+	// processes well within its session, up to 1000.
 	MaxRecords int32 `protobuf:"varint,10,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// Maximum payload bytes per page, as in FetchRequest.
 	MaxBytes int32 `protobuf:"varint,11,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
@@ -70,8 +70,7 @@ type PollRequest struct {
 	// another, which is faster.
 	ShareRanges bool `protobuf:"varint,20,opt,name=share_ranges,json=shareRanges,proto3" json:"share_ranges,omitempty"`
 	// Slices of which the member already holds more records than it can work on. Their ranges are
-	// read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
-	// requests.
+	// read only if the others have no records.
 	Crowded       []*KeySlice `protobuf:"bytes,21,rep,name=crowded,proto3" json:"crowded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -265,13 +264,13 @@ type PollResponse struct {
 	// The member owns its ranges for this long after it sent the request. Stop processing then,
 	// unless a later response has extended the lease.
 	AliveMs int32 `protobuf:"varint,4,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
-	// The broker applied the request's `end`. Older brokers ignore that field.
+	// The broker applied the request's `end`.
 	EndApplied bool `protobuf:"varint,5,opt,name=end_applied,json=endApplied,proto3" json:"end_applied,omitempty"`
 	// The member has read past a split or merge. The group can assign the new ranges after its next
 	// commit.
 	SplitPending bool `protobuf:"varint,6,opt,name=split_pending,json=splitPending,proto3" json:"split_pending,omitempty"`
 	// All of the page's spans in one range have the same slice, so spans with different slices can be
-	// processed in any order. Brokers before 0.7.0 do not guarantee that.
+	// processed in any order.
 	CanInterleave bool `protobuf:"varint,7,opt,name=can_interleave,json=canInterleave,proto3" json:"can_interleave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -370,7 +369,7 @@ type Assignment struct {
 	Coming int32 `protobuf:"varint,5,opt,name=coming,proto3" json:"coming,omitempty"`
 	// A rebalance or a merge is waiting for this member to commit the records it has fetched.
 	CommitWanted bool `protobuf:"varint,6,opt,name=commit_wanted,json=commitWanted,proto3" json:"commit_wanted,omitempty"`
-	// One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
+	// One of the ranges is `interrupted`.
 	Interrupted bool `protobuf:"varint,7,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
 	// Some ranges are `leaving`, and the member can release each with `CommitRequest.releases`. It is
 	// false if one of them has been merged with another range.
@@ -475,11 +474,9 @@ type AssignedRange struct {
 	// records are committed.
 	Leaving bool `protobuf:"varint,3,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	// Owners of the range have repeatedly ended without leaving the group or committing, perhaps
-	// because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
-	// owner is enough. Always false below feature level 8.
+	// because a record made them crash. See `CommitRequest.attempt`.
 	Interrupted bool `protobuf:"varint,4,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
-	// With `interrupted`, from feature level 22: a record that was appended after this time has not
-	// caused the crashes.
+	// With `interrupted`: a record that was appended after this time has not caused the crashes.
 	InterruptTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=interrupt_time,json=interruptTime,proto3" json:"interrupt_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -840,7 +837,7 @@ type CommitRequest struct {
 	Fetched string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	// The record of that page that the member processes next, by its slice and its own offset. All
 	// earlier records of its range are committed. If the member then ends without leaving the group
-	// or committing the record, the group counts one crash for that record. Needs feature level 8.
+	// or committing the record, the group counts one crash for that record.
 	Attempt *Delivered `protobuf:"bytes,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Up to 16 ranges to release while the member continues with its others. It cannot be combined
 	// with `attempt`. The assignment in the response shows whether they were released.
@@ -1097,7 +1094,7 @@ type LeaveRequest struct {
 	// The cursor of the page that `delivered` refers to, as in CommitRequest.
 	Fetched string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
 	// The member leaves because a record takes too long. The group counts that like a crash, so that
-	// the record can become a dead letter. Brokers before 0.6.0 ignore this field in binary requests.
+	// the record can become a dead letter.
 	TimedOut      bool `protobuf:"varint,7,opt,name=timed_out,json=timedOut,proto3" json:"timed_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1733,7 +1730,7 @@ type DescribeGroupResponse struct {
 	// If members are idle because the group has too few ranges: an explanation and the remedy.
 	IdleAdvice string `protobuf:"bytes,13,opt,name=idle_advice,json=idleAdvice,proto3" json:"idle_advice,omitempty"`
 	// Set if the group has members, its lag is a minute old, and one of several ranges or partitions
-	// has four fifths of it. More members do not help then. Brokers before 0.8.0 leave it unset.
+	// has four fifths of it. More members do not help then.
 	StuckRange    *RangeNumber `protobuf:"bytes,20,opt,name=stuck_range,json=stuckRange,proto3" json:"stuck_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2200,15 +2197,15 @@ type ResetGroupRequest_Start struct {
 type ResetGroupRequest_Cursor struct {
 	// Reset to a cursor of this topic. PARTITION@OFFSET, such as `2@20000`, sets one offset of a
 	// Kafka group, and leaves the others. If there is no group, it creates a Kafka group, which
-	// needs the `group` grant. Older brokers refuse that form with INVALID_CURSOR. From 0.6.0, commas
-	// separate the offsets of several partitions, in ascending order.
+	// needs the `group` grant. Commas separate the offsets of several partitions, in ascending
+	// order.
 	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3,oneof"`
 }
 
 type ResetGroupRequest_Skip struct {
-	// Move one range of a native group past the record with this ID, which must be the range's first
-	// uncommitted record. `force` evicts only the range's owner. A dry run also accepts a range ID,
-	// to find that record. Needs the grant to read the topic, and feature level 22.
+	// Move one range of a native group past the record with this ID, which must be the range's
+	// first uncommitted record. `force` evicts only the range's owner. A dry run also accepts a
+	// range ID, to find that record. Needs the grant to read the topic.
 	Skip string `protobuf:"bytes,7,opt,name=skip,proto3,oneof"`
 }
 

@@ -189,7 +189,7 @@ type MirrorReport struct {
 	StopOffset int64 `protobuf:"varint,5,opt,name=stop_offset,json=stopOffset,proto3" json:"stop_offset,omitempty"`
 	// The cause of the stop and its remedy, as text for people. ReportMirror ignores it.
 	StopText string `protobuf:"bytes,6,opt,name=stop_text,json=stopText,proto3" json:"stop_text,omitempty"`
-	// The partition has never caught up. Versions before 0.7.0 do not set it.
+	// The partition has never caught up.
 	FirstCopy     bool `protobuf:"varint,7,opt,name=first_copy,json=firstCopy,proto3" json:"first_copy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -294,8 +294,8 @@ type Mirror struct {
 	MovedGroups []string `protobuf:"bytes,7,rep,name=moved_groups,json=movedGroups,proto3" json:"moved_groups,omitempty"`
 	// As in PromoteMirrorResponse. Empty until the promotion has finished.
 	CopiedEndOffsets []int64 `protobuf:"varint,8,rep,packed,name=copied_end_offsets,json=copiedEndOffsets,proto3" json:"copied_end_offsets,omitempty"`
-	// By partition, the source's offset after the last one that was copied or appended late. It is empty
-	// if `copied_end_offsets` is, and from brokers before 0.7.0.
+	// By partition, the source's offset after the last one that was copied or appended late. It is
+	// empty if `copied_end_offsets` is.
 	LateEndOffsets []int64 `protobuf:"varint,9,rep,packed,name=late_end_offsets,json=lateEndOffsets,proto3" json:"late_end_offsets,omitempty"`
 	// The topic was promoted with `source_lost`. It is known only with `late_end_offsets`.
 	SourceLost    bool `protobuf:"varint,10,opt,name=source_lost,json=sourceLost,proto3" json:"source_lost,omitempty"`
@@ -994,7 +994,7 @@ type CopiedGroup struct {
 	// Delete all of the group's offsets in the topic, if it has any. `offsets` must be empty.
 	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
-	// `offsets` must be empty. It is ignored below feature level 22.
+	// `offsets` must be empty.
 	Checkpoint    []*CopiedOffset `protobuf:"bytes,4,rep,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1496,7 +1496,6 @@ type RewindMirrorGroupsRequest struct {
 	// Only list the groups. This is also possible before the promotion.
 	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// Leave a partition without a checkpoint where it is, instead of moving it to the log start.
-	// Brokers before 0.8.0 ignore this field in binary requests.
 	OnlyToCheckpoints bool `protobuf:"varint,4,opt,name=only_to_checkpoints,json=onlyToCheckpoints,proto3" json:"only_to_checkpoints,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1638,7 +1637,7 @@ type RewindMirrorGroupsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// By name. It is empty for a topic that was promoted without `source_lost`.
 	Groups []*RewoundGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
-	// The cluster's feature level allows checkpoints.
+	// Always true.
 	CanRewind bool `protobuf:"varint,2,opt,name=can_rewind,json=canRewind,proto3" json:"can_rewind,omitempty"`
 	// The broker has applied `only_to_checkpoints`.
 	OnlyToCheckpoints bool `protobuf:"varint,3,opt,name=only_to_checkpoints,json=onlyToCheckpoints,proto3" json:"only_to_checkpoints,omitempty"`

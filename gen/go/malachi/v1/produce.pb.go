@@ -38,19 +38,18 @@ type ProduceRequest struct {
 	// stores only the records that are missing. Use a random string of 16 to 128 characters, and a
 	// new one at each start of the program: a range that has stored other records under the same
 	// sequence fails with STALE_SEQUENCE. Send one request at a time per producer and topic, unless
-	// you set `after_sequence`, and resend it unchanged. Brokers below feature level 6 do not know
-	// this field; see `GetRoutesResponse.level`.
+	// you set `after_sequence`, and resend it unchanged.
 	Producer string `protobuf:"bytes,5,opt,name=producer,proto3" json:"producer,omitempty"`
 	// Number of the request, with `producer`. It must increase with every new request, and may skip
 	// values.
 	Sequence uint64 `protobuf:"varint,6,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Lets a producer have several requests in flight, from feature level 21. It needs `producer`, or
-	// one batch with a producer ID in epoch 0. Set it to 0 if all earlier requests have a final result,
-	// and otherwise to the sequence of the previous one, which must also have this field and go to
-	// the same broker. The request is stored only after all of the previous one, and otherwise fails
-	// with CONFLICT or RANGE_BLOCKED. Resend only the oldest request, without this field. If that fails
-	// with the metadata `superseded`, a later request proves it to be stored, and the value is its
-	// append time in Unix nanoseconds.
+	// Lets a producer have several requests in flight. It needs `producer`, or one batch with a
+	// producer ID in epoch 0. Set it to 0 if all earlier requests have a final result, and otherwise
+	// to the sequence of the previous one, which must also have this field and go to the same broker.
+	// The request is stored only after all of the previous one, and otherwise fails with CONFLICT or
+	// RANGE_BLOCKED. Resend only the oldest request, without this field. If that fails with the
+	// metadata `superseded`, a later request proves it to be stored, and the value is its append time
+	// in Unix nanoseconds.
 	AfterSequence *uint64 `protobuf:"varint,7,opt,name=after_sequence,json=afterSequence,proto3,oneof" json:"after_sequence,omitempty"`
 	// With `after_sequence`: the `broker` of an earlier result, or 0 for any. Another broker fails with
 	// CONFLICT immediately, instead of waiting for a request that a load balancer has sent elsewhere.
@@ -653,14 +652,13 @@ type GetRoutesResponse struct {
 	MetaVersion uint64 `protobuf:"varint,3,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
 	// Base URLs of all brokers, with those that appear offline last. Every broker serves every topic.
 	Servers []string `protobuf:"bytes,4,rep,name=servers,proto3" json:"servers,omitempty"`
-	// The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
-	// honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
-	// duplicates. Send a tombstone only from level 11: an older broker would store an empty value.
+	// The cluster's feature level. A client compares it with the lowest level that it supports,
+	// because a broker ignores the fields that it does not know in a binary request.
 	Level uint32 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
 	// Number of Kafka partitions; 0 if the topic is elastic.
 	KafkaPartitions int32 `protobuf:"varint,6,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Size limit of a record in this topic. Above 1 MiB, a key can have 1 MiB, and a record 16,384
-	// headers with keys of any length. Brokers before 0.6.0 send 0, which means 1 MiB.
+	// headers with keys of any length.
 	RecordMaxBytes int32 `protobuf:"varint,7,opt,name=record_max_bytes,json=recordMaxBytes,proto3" json:"record_max_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

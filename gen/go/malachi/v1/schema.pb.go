@@ -345,8 +345,7 @@ type EncodeJsonResponse struct {
 	// The key or value, which starts with the schema's ID.
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	Id   int32  `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The bytes at the start of `data` that are left out if a header names the schema. Older brokers
-	// return 0.
+	// The bytes at the start of `data` that are left out if a header names the schema.
 	PrefixBytes int32 `protobuf:"varint,3,opt,name=prefix_bytes,json=prefixBytes,proto3" json:"prefix_bytes,omitempty"`
 	// The full name of the Avro type or Protobuf message, or the title of a JSON Schema, if any.
 	TypeName      string `protobuf:"bytes,4,opt,name=type_name,json=typeName,proto3" json:"type_name,omitempty"`

@@ -230,7 +230,7 @@ type GetTieringStatusResponse struct {
 	AdoptingTopics uint64 `protobuf:"varint,17,opt,name=adopting_topics,json=adoptingTopics,proto3" json:"adopting_topics,omitempty"`
 	// Total size of the `foreign_segments`.
 	ForeignBytes uint64 `protobuf:"varint,18,opt,name=foreign_bytes,json=foreignBytes,proto3" json:"foreign_bytes,omitempty"`
-	// Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+	// Unset if the cluster has no users or ACLs, or has no bucket.
 	UsersBackup *UsersBackupStatus `protobuf:"bytes,19,opt,name=users_backup,json=usersBackup,proto3" json:"users_backup,omitempty"`
 	// Number of deleted topics whose undelete needs the source of a restore, until their grace period
 	// ends or they are purged.
@@ -1548,17 +1548,17 @@ type PlanRestoreResponse struct {
 	TransactionAdvice string `protobuf:"bytes,8,opt,name=transaction_advice,json=transactionAdvice,proto3" json:"transaction_advice,omitempty"`
 	// The time of the newest watermark that this page's transactional topics reach or, with
 	// `rewind_groups`, all its topics. It is the Unix epoch if there is none, and unset if the source
-	// was below feature level 21.
+	// does not write watermarks.
 	CompleteTime *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=complete_time,json=completeTime,proto3" json:"complete_time,omitempty"`
 	// Names of the topics that had records, but have no manifest in the bucket. Set on the last page.
 	MissingTopics []string `protobuf:"bytes,10,rep,name=missing_topics,json=missingTopics,proto3" json:"missing_topics,omitempty"`
 	// The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
-	// there is none, and unset if the source was below feature level 21.
+	// there is none, and unset if the source does not write watermarks.
 	RewindTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=rewind_time,json=rewindTime,proto3" json:"rewind_time,omitempty"`
 	// The users that RestorePolicies would restore with the caller's admin key. Set on the last page.
 	// If there are none although the source had some, a notice says why.
 	Users *RestoredUsers `protobuf:"bytes,12,opt,name=users,proto3" json:"users,omitempty"`
-	// This cluster adopts restored topics in the background, which needs feature level 23.
+	// Always true: this cluster adopts restored topics in the background.
 	Adopts        bool `protobuf:"varint,13,opt,name=adopts,proto3" json:"adopts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2318,8 +2318,7 @@ type RestorePoliciesRequest struct {
 	// ID of the source cluster.
 	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// Leave out the users if this cluster already enforces access control. Their applications then
-	// cannot write to an empty topic before the restore has replaced it. Brokers before 0.8.0 ignore
-	// this field in binary requests.
+	// cannot write to an empty topic before the restore has replaced it.
 	DeferUsers    bool `protobuf:"varint,3,opt,name=defer_users,json=deferUsers,proto3" json:"defer_users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

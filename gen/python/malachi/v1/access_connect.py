@@ -36,7 +36,7 @@ class AccessService(Protocol):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
     `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
-    access mode. All except WhoAmI need feature level 6.
+    access mode.
     """
     async def who_am_i(self, request: WhoAmIRequest, ctx: RequestContext[WhoAmIRequest, WhoAmIResponse], /) -> WhoAmIResponse:
         """
@@ -55,7 +55,7 @@ class AccessService(Protocol):
         """
         Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
         are created after it has returned work. The caller must use an API key of that user, or be an
-        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+        admin.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -79,9 +79,9 @@ class AccessService(Protocol):
 
     async def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
         """
-        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-        what it is denied itself, or delete a DENY ACL.
+        Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+        Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+        itself, or delete a DENY ACL.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -142,7 +142,7 @@ class AccessServiceClient(ConnectClient, service=AccessService):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
     `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
-    access mode. All except WhoAmI need feature level 6.
+    access mode.
     """
 
     if TYPE_CHECKING:
@@ -183,7 +183,7 @@ class AccessServiceClient(ConnectClient, service=AccessService):
             """
             Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
             are created after it has returned work. The caller must use an API key of that user, or be an
-            admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+            admin.
             """
             ...
 
@@ -232,9 +232,9 @@ class AccessServiceClient(ConnectClient, service=AccessService):
             timeout_ms: int | None = None,
         ) -> ChangeAclsResponse:
             """
-            Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-            ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-            what it is denied itself, or delete a DENY ACL.
+            Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+            Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+            itself, or delete a DENY ACL.
             """
             ...
 
@@ -280,7 +280,7 @@ class AccessServiceSync(Protocol):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
     `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
-    access mode. All except WhoAmI need feature level 6.
+    access mode.
     """
     def who_am_i(self, request: WhoAmIRequest, ctx: RequestContext[WhoAmIRequest, WhoAmIResponse], /) -> WhoAmIResponse:
         """
@@ -299,7 +299,7 @@ class AccessServiceSync(Protocol):
         """
         Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
         are created after it has returned work. The caller must use an API key of that user, or be an
-        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+        admin.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -323,9 +323,9 @@ class AccessServiceSync(Protocol):
 
     def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
         """
-        Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-        what it is denied itself, or delete a DENY ACL.
+        Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+        Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+        itself, or delete a DENY ACL.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -380,7 +380,7 @@ class AccessServiceClientSync(ConnectClientSync, service=AccessServiceSync):
     """
     Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
     `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
-    access mode. All except WhoAmI need feature level 6.
+    access mode.
     """
 
     if TYPE_CHECKING:
@@ -421,7 +421,7 @@ class AccessServiceClientSync(ConnectClientSync, service=AccessServiceSync):
             """
             Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
             are created after it has returned work. The caller must use an API key of that user, or be an
-            admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+            admin.
             """
             ...
 
@@ -470,9 +470,9 @@ class AccessServiceClientSync(ConnectClientSync, service=AccessServiceSync):
             timeout_ms: int | None = None,
         ) -> ChangeAclsResponse:
             """
-            Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-            ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-            what it is denied itself, or delete a DENY ACL.
+            Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+            Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+            itself, or delete a DENY ACL.
             """
             ...
 

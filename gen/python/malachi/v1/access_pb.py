@@ -74,20 +74,19 @@ class Grants(Message[_GrantsFields]):
             malachi.v1.ClusterRole cluster = 6;
             ```
         group:
-            Patterns of Kafka groups to use. Their offsets also need `consume`. Needs feature level 15.
+            Patterns of Kafka groups to use. Their offsets also need `consume`.
 
             ```proto
             repeated string group = 7;
             ```
         transaction:
-            Patterns of transactional IDs: those of Kafka producers, and the producers of Transact. Needs
-            feature level 19.
+            Patterns of transactional IDs: those of Kafka producers, and the producers of Transact.
 
             ```proto
             repeated string transaction = 8;
             ```
         subject:
-            Patterns of the schema registry's subjects to change. Needs feature level 20.
+            Patterns of the schema registry's subjects to change.
 
             ```proto
             repeated string subject = 9;
@@ -135,8 +134,7 @@ class User(Message[_UserFields]):
 
     Attributes:
         name:
-            1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
-            level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+            1 to 128 printable ASCII characters. It starts with a letter, a digit, `_` or `$`, and does not
             end with a space. The grants of `anonymous` apply to callers without a credential.
 
             ```proto
@@ -157,9 +155,9 @@ class User(Message[_UserFields]):
             optional malachi.v1.UserLimits limits = 4;
             ```
         oidc:
-            An OIDC token that meets any of these conditions gets this user's grants. Each is `CLAIM=VALUE`,
-            or, from feature level 7, `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A
-            condition without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
+            An OIDC token that meets any of these conditions gets this user's grants. Each is
+            `CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A condition
+            without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
 
             ```proto
             repeated string oidc = 5;
@@ -172,14 +170,14 @@ class User(Message[_UserFields]):
             ```
         passwords:
             Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
-            removes them. Needs feature level 18.
+            removes them.
 
             ```proto
             optional malachi.v1.Passwords passwords = 7;
             ```
         certificates:
             Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
-            message removes them. Needs feature level 18.
+            message removes them.
 
             ```proto
             optional malachi.v1.Certificates certificates = 8;
@@ -455,8 +453,8 @@ class Passwords(Message[_PasswordsFields]):
             repeated malachi.v1.ScramVerifier scram = 1;
             ```
         plain:
-            The only password that SASL PLAIN accepts; if unset, it accepts any. From feature level 21,
-            PutUser sets this when it replaces one of two passwords, and keeps it while both stay the same.
+            The only password that SASL PLAIN accepts; if unset, it accepts any. PutUser sets this when it
+            replaces one of two passwords, and keeps it while both stay the same.
 
             ```proto
             malachi.v1.ScramMechanism plain = 2;
@@ -656,7 +654,7 @@ class UserLimits(Message[_UserLimitsFields]):
             ```
         ranges:
             Active ranges of all topics that the user may manage, in the whole cluster. Creating a topic or
-            splitting a range beyond it fails with LIMIT_EXCEEDED. Needs feature level 7.
+            splitting a range beyond it fails with LIMIT_EXCEEDED.
 
             ```proto
             uint32 ranges = 4;
@@ -984,7 +982,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             repeated string hints = 10;
             ```
         read_keys:
-            Set if the credential is a token that was created with `read_keys`.
+            Repeats `keys` if the token can only read one key or prefix.
 
             ```proto
             optional malachi.v1.ReadKeys read_keys = 11;
@@ -1003,7 +1001,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             repeated malachi.v1.Acl acls = 13;
             ```
         permissions:
-            For the names in the request. Brokers before 0.7.0 leave it unset.
+            For the names in the request.
 
             ```proto
             optional malachi.v1.Permissions permissions = 14;
@@ -1016,7 +1014,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             repeated malachi.v1.Acl deny_acls = 15;
             ```
         keys:
-            Set if the credential is a token that was created with `keys`.
+            Set if the credential is a token that is limited to some record keys.
 
             ```proto
             optional malachi.v1.TokenKeys keys = 16;
@@ -1218,13 +1216,13 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
             string subject = 4;
             ```
         read_keys:
-            Let the token read only one record key or prefix. It needs feature level 10.
+            Another spelling of `keys`, whose `read` has one key or prefix.
 
             ```proto
             optional malachi.v1.ReadKeys read_keys = 5;
             ```
         keys:
-            Let the token read some record keys, and write others. It needs feature level 23.
+            Let the token read some record keys, and write others.
 
             ```proto
             optional malachi.v1.TokenKeys keys = 6;
@@ -1345,8 +1343,7 @@ _ReadKeysFields: TypeAlias = Literal["topics", "key", "key_prefix"]
 
 class ReadKeys(Message[_ReadKeysFields]):
     """
-    A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
-    `key_prefix` is within the limit, and cannot use the RAW encoding.
+    A short form of TokenKeys whose `read` has one key or prefix, and which has no `write`.
 
     ```proto
     message malachi.v1.ReadKeys
@@ -1666,13 +1663,13 @@ class ListUsersRequest(Message[_ListUsersRequestFields]):
             bool accept_deny = 3;
             ```
         with_stored_bytes:
-            With `name`: also return `stored_bytes`. Brokers before 0.8.0 ignore this field in binary requests.
+            With `name`: also return `stored_bytes`.
 
             ```proto
             bool with_stored_bytes = 4;
             ```
         with_restored_version:
-            Also return `restored_version`. Brokers before 0.8.0 ignore this field in binary requests.
+            Also return `restored_version`.
 
             ```proto
             bool with_restored_version = 5;
@@ -1841,7 +1838,7 @@ class ChangeAclsResponse(Message[_ChangeAclsResponseFields]):
             repeated string unconfirmed_brokers = 1;
             ```
         deny_applied:
-            Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+            Set if the request has DENY ACLs.
 
             ```proto
             bool deny_applied = 2;

@@ -84,15 +84,15 @@ class AdminService(Protocol):
     async def preview_topic(self, request: PreviewTopicRequest, ctx: RequestContext[PreviewTopicRequest, PreviewTopicResponse], /) -> PreviewTopicResponse:
         """
         PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-        it. Brokers before 0.7.0 do not have it.
+        it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     async def delete_topic(self, request: DeleteTopicRequest, ctx: RequestContext[DeleteTopicRequest, DeleteTopicResponse], /) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-        drains first: the brokers upload its remaining records and its groups, for at most an hour.
+        then frees the name, and deletes the data in the background. A tiered topic drains first: the
+        brokers upload its remaining records and its groups, for at most an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -104,9 +104,8 @@ class AdminService(Protocol):
 
     async def undelete_topic(self, request: UndeleteTopicRequest, ctx: RequestContext[UndeleteTopicRequest, UndeleteTopicResponse], /) -> UndeleteTopicResponse:
         """
-        UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+        UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+        UID. The topic is usable on return. The cluster then copies its objects in the background. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -115,8 +114,8 @@ class AdminService(Protocol):
     async def purge_topic(self, request: PurgeTopicRequest, ctx: RequestContext[PurgeTopicRequest, PurgeTopicResponse], /) -> PurgeTopicResponse:
         """
         PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-        restored topic of this cluster needs the objects. After any other error, repeat the call.
+        It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+        cluster needs the objects. After any other error, repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -131,7 +130,7 @@ class AdminService(Protocol):
         """
         TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
         topic has deletion protection or tiering is paused. After any other error, some ranges may have
-        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+        been trimmed; repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -242,7 +241,7 @@ class AdminService(Protocol):
     async def split_vnode(self, request: SplitVnodeRequest, ctx: RequestContext[SplitVnodeRequest, SplitVnodeResponse], /) -> SplitVnodeResponse:
         """
         SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-        when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+        when ListVnodes shows the new vnode as ACTIVE.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -295,8 +294,8 @@ class AdminService(Protocol):
     async def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-        topics that the caller may flush. From feature level 23, it writes the backup of the users.
+        was deleted before the call. It also waits for the records and groups of the draining topics
+        that the caller may flush, and writes the backup of the users.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -317,19 +316,19 @@ class AdminService(Protocol):
     async def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode. Set `defer_users` if applications are running.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+        restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+        source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+        mode. Set `defer_users` if applications are running.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     async def restore_topic(self, request: RestoreTopicRequest, ctx: RequestContext[RestoreTopicRequest, RestoreTopicResponse], /) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-        record and has as many Kafka partitions, and the cluster copies the objects in the background.
-        Groups are rewound only with `rewind_time` or `rewind_groups`.
+        go to new ranges. It replaces a topic of that name that has never held a record and has as many
+        Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+        with `rewind_time` or `rewind_groups`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -482,7 +481,7 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> PreviewTopicResponse:
             """
             PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-            it. Brokers before 0.7.0 do not have it.
+            it.
             """
             ...
 
@@ -495,8 +494,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> DeleteTopicResponse:
             """
             DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-            then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-            drains first: the brokers upload its remaining records and its groups, for at most an hour.
+            then frees the name, and deletes the data in the background. A tiered topic drains first: the
+            brokers upload its remaining records and its groups, for at most an hour.
             """
             ...
 
@@ -521,9 +520,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
             timeout_ms: int | None = None,
         ) -> UndeleteTopicResponse:
             """
-            UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-            The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-            background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+            UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+            UID. The topic is usable on return. The cluster then copies its objects in the background. A
             repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
             then fails with UNAVAILABLE.
             """
@@ -538,8 +536,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> PurgeTopicResponse:
             """
             PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-            It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-            restored topic of this cluster needs the objects. After any other error, repeat the call.
+            It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+            cluster needs the objects. After any other error, repeat the call.
             """
             ...
 
@@ -566,7 +564,7 @@ class AdminServiceClient(ConnectClient, service=AdminService):
             """
             TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
             topic has deletion protection or tiering is paused. After any other error, some ranges may have
-            been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+            been trimmed; repeat the call.
             """
             ...
 
@@ -786,7 +784,7 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> SplitVnodeResponse:
             """
             SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-            when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+            when ListVnodes shows the new vnode as ACTIVE.
             """
             ...
 
@@ -888,8 +886,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> FlushMetadataResponse:
             """
             FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-            was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-            topics that the caller may flush. From feature level 23, it writes the backup of the users.
+            was deleted before the call. It also waits for the records and groups of the draining topics
+            that the caller may flush, and writes the backup of the users.
             """
             ...
 
@@ -928,10 +926,10 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> RestorePoliciesResponse:
             """
             RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-            their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-            feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-            an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-            relaxes the access mode. Set `defer_users` if applications are running.
+            their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+            restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+            source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+            mode. Set `defer_users` if applications are running.
             """
             ...
 
@@ -944,9 +942,9 @@ class AdminServiceClient(ConnectClient, service=AdminService):
         ) -> RestoreTopicResponse:
             """
             RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-            go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-            record and has as many Kafka partitions, and the cluster copies the objects in the background.
-            Groups are rewound only with `rewind_time` or `rewind_groups`.
+            go to new ranges. It replaces a topic of that name that has never held a record and has as many
+            Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+            with `rewind_time` or `rewind_groups`.
             """
             ...
 
@@ -1013,15 +1011,15 @@ class AdminServiceSync(Protocol):
     def preview_topic(self, request: PreviewTopicRequest, ctx: RequestContext[PreviewTopicRequest, PreviewTopicResponse], /) -> PreviewTopicResponse:
         """
         PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-        it. Brokers before 0.7.0 do not have it.
+        it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     def delete_topic(self, request: DeleteTopicRequest, ctx: RequestContext[DeleteTopicRequest, DeleteTopicResponse], /) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-        drains first: the brokers upload its remaining records and its groups, for at most an hour.
+        then frees the name, and deletes the data in the background. A tiered topic drains first: the
+        brokers upload its remaining records and its groups, for at most an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1033,9 +1031,8 @@ class AdminServiceSync(Protocol):
 
     def undelete_topic(self, request: UndeleteTopicRequest, ctx: RequestContext[UndeleteTopicRequest, UndeleteTopicResponse], /) -> UndeleteTopicResponse:
         """
-        UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+        UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+        UID. The topic is usable on return. The cluster then copies its objects in the background. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -1044,8 +1041,8 @@ class AdminServiceSync(Protocol):
     def purge_topic(self, request: PurgeTopicRequest, ctx: RequestContext[PurgeTopicRequest, PurgeTopicResponse], /) -> PurgeTopicResponse:
         """
         PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-        restored topic of this cluster needs the objects. After any other error, repeat the call.
+        It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+        cluster needs the objects. After any other error, repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1060,7 +1057,7 @@ class AdminServiceSync(Protocol):
         """
         TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
         topic has deletion protection or tiering is paused. After any other error, some ranges may have
-        been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+        been trimmed; repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1171,7 +1168,7 @@ class AdminServiceSync(Protocol):
     def split_vnode(self, request: SplitVnodeRequest, ctx: RequestContext[SplitVnodeRequest, SplitVnodeResponse], /) -> SplitVnodeResponse:
         """
         SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-        when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+        when ListVnodes shows the new vnode as ACTIVE.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1224,8 +1221,8 @@ class AdminServiceSync(Protocol):
     def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-        topics that the caller may flush. From feature level 23, it writes the backup of the users.
+        was deleted before the call. It also waits for the records and groups of the draining topics
+        that the caller may flush, and writes the backup of the users.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1246,19 +1243,19 @@ class AdminServiceSync(Protocol):
     def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode. Set `defer_users` if applications are running.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+        restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+        source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+        mode. Set `defer_users` if applications are running.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     def restore_topic(self, request: RestoreTopicRequest, ctx: RequestContext[RestoreTopicRequest, RestoreTopicResponse], /) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-        record and has as many Kafka partitions, and the cluster copies the objects in the background.
-        Groups are rewound only with `rewind_time` or `rewind_groups`.
+        go to new ranges. It replaces a topic of that name that has never held a record and has as many
+        Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+        with `rewind_time` or `rewind_groups`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1405,7 +1402,7 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> PreviewTopicResponse:
             """
             PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-            it. Brokers before 0.7.0 do not have it.
+            it.
             """
             ...
 
@@ -1418,8 +1415,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> DeleteTopicResponse:
             """
             DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-            then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-            drains first: the brokers upload its remaining records and its groups, for at most an hour.
+            then frees the name, and deletes the data in the background. A tiered topic drains first: the
+            brokers upload its remaining records and its groups, for at most an hour.
             """
             ...
 
@@ -1444,9 +1441,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
             timeout_ms: int | None = None,
         ) -> UndeleteTopicResponse:
             """
-            UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-            The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-            background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+            UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+            UID. The topic is usable on return. The cluster then copies its objects in the background. A
             repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
             then fails with UNAVAILABLE.
             """
@@ -1461,8 +1457,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> PurgeTopicResponse:
             """
             PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-            It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-            restored topic of this cluster needs the objects. After any other error, repeat the call.
+            It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+            cluster needs the objects. After any other error, repeat the call.
             """
             ...
 
@@ -1489,7 +1485,7 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
             """
             TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
             topic has deletion protection or tiering is paused. After any other error, some ranges may have
-            been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+            been trimmed; repeat the call.
             """
             ...
 
@@ -1709,7 +1705,7 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> SplitVnodeResponse:
             """
             SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-            when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+            when ListVnodes shows the new vnode as ACTIVE.
             """
             ...
 
@@ -1811,8 +1807,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> FlushMetadataResponse:
             """
             FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-            was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-            topics that the caller may flush. From feature level 23, it writes the backup of the users.
+            was deleted before the call. It also waits for the records and groups of the draining topics
+            that the caller may flush, and writes the backup of the users.
             """
             ...
 
@@ -1851,10 +1847,10 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> RestorePoliciesResponse:
             """
             RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-            their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-            feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-            an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-            relaxes the access mode. Set `defer_users` if applications are running.
+            their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+            restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+            source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+            mode. Set `defer_users` if applications are running.
             """
             ...
 
@@ -1867,9 +1863,9 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
         ) -> RestoreTopicResponse:
             """
             RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-            go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-            record and has as many Kafka partitions, and the cluster copies the objects in the background.
-            Groups are rewound only with `rewind_time` or `rewind_groups`.
+            go to new ranges. It replaces a topic of that name that has never held a record and has as many
+            Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+            with `rewind_time` or `rewind_groups`.
             """
             ...
 

@@ -74,7 +74,6 @@ class Header(Message[_HeaderFields]):
             ```
         null:
             Marks the value as null, which Kafka distinguishes from an empty one. `value` is then empty.
-            Below feature level 16, a broker can store an empty value instead.
 
             ```proto
             bool null = 3;
@@ -137,9 +136,7 @@ class Record(Message[_RecordFields]):
             string topic = 5;
             ```
         tombstone:
-            Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing. It
-            needs feature level 11: older brokers ignore this field in binary requests, and store an empty
-            value.
+            Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing.
 
             ```proto
             bool tombstone = 6;
@@ -153,8 +150,7 @@ class Record(Message[_RecordFields]):
             ```
         to_partition:
             The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
-            tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
-            ignore this field in binary requests.
+            tombstone then deletes its key only in this partition.
 
             ```proto
             optional int32 to_partition = 8;

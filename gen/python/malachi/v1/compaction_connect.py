@@ -34,8 +34,8 @@ check_version("0.15.0")
 
 class CompactionService(Protocol):
     """
-    CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and
-    otherwise fail with CONFLICT. Older brokers return `unimplemented`.
+    CompactionService compacts topics and erases keys. Both need a bucket, and otherwise fail with
+    CONFLICT.
     """
     async def compact_topic(self, request: CompactTopicRequest, ctx: RequestContext[CompactTopicRequest, CompactTopicResponse], /) -> CompactTopicResponse:
         """
@@ -99,8 +99,8 @@ class CompactionServiceASGIApplication(ConnectASGIApplication[CompactionService]
 
 class CompactionServiceClient(ConnectClient, service=CompactionService):
     """
-    CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and
-    otherwise fail with CONFLICT. Older brokers return `unimplemented`.
+    CompactionService compacts topics and erases keys. Both need a bucket, and otherwise fail with
+    CONFLICT.
     """
 
     if TYPE_CHECKING:
@@ -151,8 +151,8 @@ class CompactionServiceClient(ConnectClient, service=CompactionService):
 
 class CompactionServiceSync(Protocol):
     """
-    CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and
-    otherwise fail with CONFLICT. Older brokers return `unimplemented`.
+    CompactionService compacts topics and erases keys. Both need a bucket, and otherwise fail with
+    CONFLICT.
     """
     def compact_topic(self, request: CompactTopicRequest, ctx: RequestContext[CompactTopicRequest, CompactTopicResponse], /) -> CompactTopicResponse:
         """
@@ -210,8 +210,8 @@ class CompactionServiceWSGIApplication(ConnectWSGIApplication[CompactionServiceS
 
 class CompactionServiceClientSync(ConnectClientSync, service=CompactionServiceSync):
     """
-    CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and
-    otherwise fail with CONFLICT. Older brokers return `unimplemented`.
+    CompactionService compacts topics and erases keys. Both need a bucket, and otherwise fail with
+    CONFLICT.
     """
 
     if TYPE_CHECKING:

@@ -128,8 +128,7 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             ```
         decoded_key:
             Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-            topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey. Brokers
-            before 0.7.0 refuse the request.
+            topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
 
             ```proto
             optional malachi.v1.Payload decoded_key = 6;
@@ -154,8 +153,8 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             ```
         marker_retention:
             How long the tombstone stays after the records are removed, instead of the policy's
-            `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
-            the default is a week while no policy or override sets a retention for tombstones.
+            `tombstone_retention`. The default is a week while no policy or override sets a retention for
+            tombstones.
 
             ```proto
             optional google.protobuf.Duration marker_retention = 10;
@@ -221,7 +220,7 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
             repeated string out_of_reach = 3;
             ```
         has_key_schema_header:
-            Whether the tombstone gets `key_schema_header`. Brokers before 0.6.0 ignore that field.
+            Whether the tombstone gets `key_schema_header`.
 
             ```proto
             bool has_key_schema_header = 4;
@@ -234,7 +233,7 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
             ```
         forms:
             The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
-            pass. Brokers before 0.7.0 return none.
+            pass.
 
             ```proto
             repeated malachi.v1.KeyForm forms = 6;
@@ -515,9 +514,9 @@ class Erasure(Message[_ErasureFields]):
             uint32 unreached_buckets = 23;
             ```
         removed_records:
-            Number of records, other than tombstones, that the EraseKey call has removed so far. All erasures
-            of one call, in all partitions and encodings, show the same total. It omits records that
-            retention or compaction removed first. Unset if the call was made below feature level 22.
+            Number of records, other than tombstones, that the EraseKey call has removed so far. All
+            erasures of one call, in all partitions and encodings, show the same total. It omits records
+            that retention or compaction removed first. Unset if the erasure has no count.
 
             ```proto
             optional uint64 removed_records = 24;
@@ -597,7 +596,7 @@ class Erasure(Message[_ErasureFields]):
 
         Attributes:
             UNSPECIFIED:
-                The broker is older than 0.6.0, or no longer lists the erasure.
+                The broker no longer lists the erasure.
 
                 ```proto
                 MARKER_UNSPECIFIED = 0

@@ -53,7 +53,7 @@ class ConditionalService(Protocol):
         The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-        sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+        sets `key_index`.
 
         To retry safely:
 
@@ -135,7 +135,7 @@ class ConditionalServiceClient(ConnectClient, service=ConditionalService):
             The call fails with CONFLICT if another partition holds a value of the key.
 
             The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-            sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+            sets `key_index`.
 
             To retry safely:
 
@@ -173,7 +173,7 @@ class ConditionalServiceSync(Protocol):
         The call fails with CONFLICT if another partition holds a value of the key.
 
         The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-        sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+        sets `key_index`.
 
         To retry safely:
 
@@ -249,7 +249,7 @@ class ConditionalServiceClientSync(ConnectClientSync, service=ConditionalService
             The call fails with CONFLICT if another partition holds a value of the key.
 
             The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-            sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+            sets `key_index`.
 
             To retry safely:
 

@@ -67,7 +67,7 @@ class ProduceIfRequest(Message[_ProduceIfRequestFields]):
             ```
         retry:
             An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
-            attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+            attempt in the key's history.
 
             ```proto
             bool retry = 7;

@@ -44,8 +44,6 @@ class FeedService(Protocol):
         A later call with that cursor can name other keys. Those that the cursor has continue without a
         repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
         `nearest_cursor` here.
-
-        It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -105,8 +103,6 @@ class FeedServiceClient(ConnectClient, service=FeedService):
             A later call with that cursor can name other keys. Those that the cursor has continue without a
             repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
             `nearest_cursor` here.
-
-            It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
             """
             ...
 
@@ -122,8 +118,6 @@ class FeedServiceSync(Protocol):
         A later call with that cursor can name other keys. Those that the cursor has continue without a
         repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
         `nearest_cursor` here.
-
-        It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -177,7 +171,5 @@ class FeedServiceClientSync(ConnectClientSync, service=FeedServiceSync):
             A later call with that cursor can name other keys. Those that the cursor has continue without a
             repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
             `nearest_cursor` here.
-
-            It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
             """
             ...

@@ -64,7 +64,7 @@ class FetchService(Protocol):
     async def resolve_key(self, request: ResolveKeyRequest, ctx: RequestContext[ResolveKeyRequest, ResolveKeyResponse], /) -> ResolveKeyResponse:
         """
         ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+        runs until the call's deadline.
 
         If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
         `KeyProblem.Kind`.
@@ -175,7 +175,7 @@ class FetchServiceClient(ConnectClient, service=FetchService):
         ) -> ResolveKeyResponse:
             """
             ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-            runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+            runs until the call's deadline.
 
             If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
             `KeyProblem.Kind`.
@@ -214,7 +214,7 @@ class FetchServiceSync(Protocol):
     def resolve_key(self, request: ResolveKeyRequest, ctx: RequestContext[ResolveKeyRequest, ResolveKeyResponse], /) -> ResolveKeyResponse:
         """
         ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+        runs until the call's deadline.
 
         If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
         `KeyProblem.Kind`.
@@ -319,7 +319,7 @@ class FetchServiceClientSync(ConnectClientSync, service=FetchServiceSync):
         ) -> ResolveKeyResponse:
             """
             ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-            runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+            runs until the call's deadline.
 
             If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
             `KeyProblem.Kind`.

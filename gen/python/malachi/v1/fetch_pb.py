@@ -113,7 +113,6 @@ class Filter(Message[_FilterFields]):
         decoded_key:
             The whole key in any encoding: the JSON that `decode` shows, or a string without its quotes. A
             key without a schema must equal these bytes. All ranges are read. It does not need `decode`.
-            Older brokers ignore it, so check `decoding.matched_keys`.
 
             ```proto
             optional malachi.v1.Payload decoded_key = 8;
@@ -165,7 +164,7 @@ class FetchRequest(Message[_FetchRequestFields]):
         cursor:
             Cursor from an earlier response; empty uses `start`. PARTITION@OFFSET, such as `2@20000`, reads
             only that Kafka partition, as a Kafka consumer does, and returns a cursor of the same form.
-            That fails with CONFLICT in an elastic topic, and with INVALID_CURSOR at an older broker.
+            That fails with CONFLICT in an elastic topic.
 
             ```proto
             string cursor = 2;
@@ -185,7 +184,7 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```
         max_bytes:
             Maximum payload bytes per page, up to 8 MiB; 0 means 1 MiB. The first record is returned
-            whatever its size. From 0.6.0, the encoding RAW allows 12 MiB.
+            whatever its size. The encoding RAW allows 12 MiB.
 
             ```proto
             int32 max_bytes = 5;
@@ -230,7 +229,7 @@ class FetchRequest(Message[_FetchRequestFields]):
         batch_version:
             With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
             are converted. In version 1, a tombstone is a record with an empty value. Large records need
-            version 3: for an older client, the page ends before such a batch, and the next fails with
+            version 3: with a lower version, the page ends before such a batch, and the next fails with
             CONFLICT. Version 4 holds compressed Kafka batches.
 
             ```proto
@@ -247,15 +246,14 @@ class FetchRequest(Message[_FetchRequestFields]):
         key_cursor:
             Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
             needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
-            cursor always returns one. Below feature level 22, the cursor is an ordinary one.
+            cursor always returns one.
 
             ```proto
             bool key_cursor = 14;
             ```
         hint_seed:
-            A random number that a consumer keeps. It selects the range whose primary the response's `server`
-            names, so that the consumers of a topic spread over the brokers. In JSON, brokers before 0.8.0
-            refuse it.
+            A random number that a consumer keeps. It selects the range whose primary the response's
+            `server` names, so that the consumers of a topic spread over the brokers.
 
             ```proto
             uint32 hint_seed = 15;
@@ -351,20 +349,20 @@ class FetchResponse(Message[_FetchResponseFields]):
             ```
         spans:
             Only from Poll: where `records` are stored, in the same order. A group member needs this to
-            commit part of a page. Older brokers omit it.
+            commit part of a page.
 
             ```proto
             repeated malachi.v1.RecordSpan spans = 7;
             ```
         scanned_bytes:
             Bytes that the filter scanned, which count against the read rate. Unset if no filter was
-            applied: older brokers ignore it.
+            applied.
 
             ```proto
             optional int64 scanned_bytes = 8;
             ```
         decoding:
-            Set if `decode` or `filter.decoded_key` was applied: older brokers ignore them.
+            Set if `decode` or `filter.decoded_key` was applied.
 
             ```proto
             optional malachi.v1.DecodeReport decoding = 9;
@@ -631,7 +629,7 @@ class FetchedRecord(Message[_FetchedRecordFields]):
             ```
         erase_marker:
             The record is the tombstone of an erasure: delete your copies of the key's earlier records. No
-            client can write one. Brokers before 0.8.0 do not set this.
+            client can write one.
 
             ```proto
             bool erase_marker = 13;
@@ -1026,7 +1024,7 @@ class GetCursorResponse(Message[_GetCursorResponseFields]):
             repeated string servers = 2;
             ```
         by_timestamp:
-            The request had `timestamp`. Check this, because brokers before 0.6.0 ignore that field.
+            The request had `timestamp`.
 
             ```proto
             bool by_timestamp = 3;

@@ -91,8 +91,8 @@ class PollRequest(Message[_PollRequestFields]):
             int32 session_ms = 9;
             ```
         max_records:
-            Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
-            as many as the member processes well within its session, up to 1000.
+            Maximum records per page, as in FetchRequest. With 0, the broker chooses as many as the member
+            processes well within its session, up to 1000.
 
             ```proto
             int32 max_records = 10;
@@ -162,8 +162,7 @@ class PollRequest(Message[_PollRequestFields]):
             ```
         crowded:
             Slices of which the member already holds more records than it can work on. Their ranges are
-            read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
-            requests.
+            read only if the others have no records.
 
             ```proto
             repeated malachi.v1.KeySlice crowded = 21;
@@ -258,7 +257,7 @@ class PollResponse(Message[_PollResponseFields]):
             int32 alive_ms = 4;
             ```
         end_applied:
-            The broker applied the request's `end`. Older brokers ignore that field.
+            The broker applied the request's `end`.
 
             ```proto
             bool end_applied = 5;
@@ -272,7 +271,7 @@ class PollResponse(Message[_PollResponseFields]):
             ```
         can_interleave:
             All of the page's spans in one range have the same slice, so spans with different slices can be
-            processed in any order. Brokers before 0.7.0 do not guarantee that.
+            processed in any order.
 
             ```proto
             bool can_interleave = 7;
@@ -350,7 +349,7 @@ class Assignment(Message[_AssignmentFields]):
             bool commit_wanted = 6;
             ```
         interrupted:
-            One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
+            One of the ranges is `interrupted`.
 
             ```proto
             bool interrupted = 7;
@@ -421,15 +420,13 @@ class AssignedRange(Message[_AssignedRangeFields]):
             ```
         interrupted:
             Owners of the range have repeatedly ended without leaving the group or committing, perhaps
-            because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
-            owner is enough. Always false below feature level 8.
+            because a record made them crash. See `CommitRequest.attempt`.
 
             ```proto
             bool interrupted = 4;
             ```
         interrupt_time:
-            With `interrupted`, from feature level 22: a record that was appended after this time has not
-            caused the crashes.
+            With `interrupted`: a record that was appended after this time has not caused the crashes.
 
             ```proto
             optional google.protobuf.Timestamp interrupt_time = 5;
@@ -709,7 +706,7 @@ class CommitRequest(Message[_CommitRequestFields]):
         attempt:
             The record of that page that the member processes next, by its slice and its own offset. All
             earlier records of its range are committed. If the member then ends without leaving the group
-            or committing the record, the group counts one crash for that record. Needs feature level 8.
+            or committing the record, the group counts one crash for that record.
 
             ```proto
             optional malachi.v1.Delivered attempt = 7;
@@ -909,7 +906,7 @@ class LeaveRequest(Message[_LeaveRequestFields]):
             ```
         timed_out:
             The member leaves because a record takes too long. The group counts that like a crash, so that
-            the record can become a dead letter. Brokers before 0.6.0 ignore this field in binary requests.
+            the record can become a dead letter.
 
             ```proto
             bool timed_out = 7;
@@ -1397,7 +1394,7 @@ class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
             ```
         stuck_range:
             Set if the group has members, its lag is a minute old, and one of several ranges or partitions
-            has four fifths of it. More members do not help then. Brokers before 0.8.0 leave it unset.
+            has four fifths of it. More members do not help then.
 
             ```proto
             optional malachi.v1.RangeNumber stuck_range = 20;

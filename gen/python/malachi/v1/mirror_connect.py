@@ -36,7 +36,7 @@ class MirrorService(Protocol):
     """
     MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
     topic in another cluster. `malachi mirror` is its client, and only that command connects to the
-    source. It needs feature level 21. Older brokers return `unimplemented`.
+    source.
 
     All offsets are Kafka offsets. The calls that copy fail with CONFLICT unless the mirror's state is
     COPYING, and with TOPIC_NOT_FOUND if the topic has another UID.
@@ -50,7 +50,7 @@ class MirrorService(Protocol):
 
     async def check_mirror(self, request: CheckMirrorRequest, ctx: RequestContext[CheckMirrorRequest, CheckMirrorResponse], /) -> CheckMirrorResponse:
         """
-        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+        CheckMirror fails as CreateMirror would, and creates nothing.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -99,9 +99,9 @@ class MirrorService(Protocol):
 
     async def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
         """
-        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. A partition without a checkpoint moves to its log start, unless
-        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+        promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -109,7 +109,7 @@ class MirrorService(Protocol):
         """
         AppendLateBatch appends records that the source has beyond the copy to the same partition of a
         promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        `late_end_offsets`, or the call fails with CONFLICT.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -152,7 +152,7 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
     """
     MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
     topic in another cluster. `malachi mirror` is its client, and only that command connects to the
-    source. It needs feature level 21. Older brokers return `unimplemented`.
+    source.
 
     All offsets are Kafka offsets. The calls that copy fail with CONFLICT unless the mirror's state is
     COPYING, and with TOPIC_NOT_FOUND if the topic has another UID.
@@ -182,7 +182,7 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
             use_get: bool = False,
         ) -> CheckMirrorResponse:
             """
-            CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+            CheckMirror fails as CreateMirror would, and creates nothing.
             """
             ...
 
@@ -274,9 +274,9 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
             timeout_ms: int | None = None,
         ) -> RewindMirrorGroupsResponse:
             """
-            RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-            with `source_lost`. A partition without a checkpoint moves to its log start, unless
-            `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+            RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+            promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+            `only_to_checkpoints` is set. It can be repeated.
             """
             ...
 
@@ -290,7 +290,7 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
             """
             AppendLateBatch appends records that the source has beyond the copy to the same partition of a
             promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-            `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+            `late_end_offsets`, or the call fails with CONFLICT.
             """
             ...
 
@@ -298,7 +298,7 @@ class MirrorServiceSync(Protocol):
     """
     MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
     topic in another cluster. `malachi mirror` is its client, and only that command connects to the
-    source. It needs feature level 21. Older brokers return `unimplemented`.
+    source.
 
     All offsets are Kafka offsets. The calls that copy fail with CONFLICT unless the mirror's state is
     COPYING, and with TOPIC_NOT_FOUND if the topic has another UID.
@@ -312,7 +312,7 @@ class MirrorServiceSync(Protocol):
 
     def check_mirror(self, request: CheckMirrorRequest, ctx: RequestContext[CheckMirrorRequest, CheckMirrorResponse], /) -> CheckMirrorResponse:
         """
-        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+        CheckMirror fails as CreateMirror would, and creates nothing.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -361,9 +361,9 @@ class MirrorServiceSync(Protocol):
 
     def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
         """
-        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. A partition without a checkpoint moves to its log start, unless
-        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+        promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -371,7 +371,7 @@ class MirrorServiceSync(Protocol):
         """
         AppendLateBatch appends records that the source has beyond the copy to the same partition of a
         promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        `late_end_offsets`, or the call fails with CONFLICT.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -408,7 +408,7 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
     """
     MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
     topic in another cluster. `malachi mirror` is its client, and only that command connects to the
-    source. It needs feature level 21. Older brokers return `unimplemented`.
+    source.
 
     All offsets are Kafka offsets. The calls that copy fail with CONFLICT unless the mirror's state is
     COPYING, and with TOPIC_NOT_FOUND if the topic has another UID.
@@ -438,7 +438,7 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
             use_get: bool = False,
         ) -> CheckMirrorResponse:
             """
-            CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+            CheckMirror fails as CreateMirror would, and creates nothing.
             """
             ...
 
@@ -530,9 +530,9 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
             timeout_ms: int | None = None,
         ) -> RewindMirrorGroupsResponse:
             """
-            RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-            with `source_lost`. A partition without a checkpoint moves to its log start, unless
-            `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+            RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+            promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+            `only_to_checkpoints` is set. It can be repeated.
             """
             ...
 
@@ -546,6 +546,6 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
             """
             AppendLateBatch appends records that the source has beyond the copy to the same partition of a
             promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-            `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+            `late_end_offsets`, or the call fails with CONFLICT.
             """
             ...

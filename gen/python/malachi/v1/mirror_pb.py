@@ -131,7 +131,7 @@ class MirrorReport(Message[_MirrorReportFields]):
             string stop_text = 6;
             ```
         first_copy:
-            The partition has never caught up. Versions before 0.7.0 do not set it.
+            The partition has never caught up.
 
             ```proto
             bool first_copy = 7;
@@ -299,8 +299,8 @@ class Mirror(Message[_MirrorFields]):
             repeated int64 copied_end_offsets = 8 [packed = true];
             ```
         late_end_offsets:
-            By partition, the source's offset after the last one that was copied or appended late. It is empty
-            if `copied_end_offsets` is, and from brokers before 0.7.0.
+            By partition, the source's offset after the last one that was copied or appended late. It is
+            empty if `copied_end_offsets` is.
 
             ```proto
             repeated int64 late_end_offsets = 9 [packed = true];
@@ -790,7 +790,7 @@ class CopiedGroup(Message[_CopiedGroupFields]):
             ```
         checkpoint:
             Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
-            `offsets` must be empty. It is ignored below feature level 22.
+            `offsets` must be empty.
 
             ```proto
             repeated malachi.v1.CopiedOffset checkpoint = 4;
@@ -1139,7 +1139,6 @@ class RewindMirrorGroupsRequest(Message[_RewindMirrorGroupsRequestFields]):
             ```
         only_to_checkpoints:
             Leave a partition without a checkpoint where it is, instead of moving it to the log start.
-            Brokers before 0.8.0 ignore this field in binary requests.
 
             ```proto
             bool only_to_checkpoints = 4;
@@ -1238,7 +1237,7 @@ class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
             repeated malachi.v1.RewoundGroup groups = 1;
             ```
         can_rewind:
-            The cluster's feature level allows checkpoints.
+            Always true.
 
             ```proto
             bool can_rewind = 2;

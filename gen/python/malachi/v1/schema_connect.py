@@ -35,8 +35,8 @@ check_version("0.15.0")
 class SchemaService(Protocol):
     """
     SchemaService gives clients the schemas that the brokers decode with: those of the built-in
-    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's REST
-    API. Older brokers return `unimplemented`.
+    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's
+    REST API.
     """
     async def get_schema(self, request: GetSchemaRequest, ctx: RequestContext[GetSchemaRequest, GetSchemaResponse], /) -> GetSchemaResponse:
         """
@@ -90,8 +90,8 @@ class SchemaServiceASGIApplication(ConnectASGIApplication[SchemaService]):
 class SchemaServiceClient(ConnectClient, service=SchemaService):
     """
     SchemaService gives clients the schemas that the brokers decode with: those of the built-in
-    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's REST
-    API. Older brokers return `unimplemented`.
+    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's
+    REST API.
     """
 
     if TYPE_CHECKING:
@@ -127,8 +127,8 @@ class SchemaServiceClient(ConnectClient, service=SchemaService):
 class SchemaServiceSync(Protocol):
     """
     SchemaService gives clients the schemas that the brokers decode with: those of the built-in
-    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's REST
-    API. Older brokers return `unimplemented`.
+    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's
+    REST API.
     """
     def get_schema(self, request: GetSchemaRequest, ctx: RequestContext[GetSchemaRequest, GetSchemaResponse], /) -> GetSchemaResponse:
         """
@@ -176,8 +176,8 @@ class SchemaServiceWSGIApplication(ConnectWSGIApplication[SchemaServiceSync]):
 class SchemaServiceClientSync(ConnectClientSync, service=SchemaServiceSync):
     """
     SchemaService gives clients the schemas that the brokers decode with: those of the built-in
-    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's REST
-    API. Older brokers return `unimplemented`.
+    registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's
+    REST API.
     """
 
     if TYPE_CHECKING:

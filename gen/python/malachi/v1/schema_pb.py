@@ -265,8 +265,7 @@ class EncodeJsonResponse(Message[_EncodeJsonResponseFields]):
             int32 id = 2;
             ```
         prefix_bytes:
-            The bytes at the start of `data` that are left out if a header names the schema. Older brokers
-            return 0.
+            The bytes at the start of `data` that are left out if a header names the schema.
 
             ```proto
             int32 prefix_bytes = 3;

@@ -220,7 +220,7 @@ class GetTieringStatusResponse(Message[_GetTieringStatusResponseFields]):
             uint64 foreign_bytes = 18;
             ```
         users_backup:
-            Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+            Unset if the cluster has no users or ACLs, or has no bucket.
 
             ```proto
             optional malachi.v1.UsersBackupStatus users_backup = 19;
@@ -1133,7 +1133,7 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
         complete_time:
             The time of the newest watermark that this page's transactional topics reach or, with
             `rewind_groups`, all its topics. It is the Unix epoch if there is none, and unset if the source
-            was below feature level 21.
+            does not write watermarks.
 
             ```proto
             optional google.protobuf.Timestamp complete_time = 9;
@@ -1146,7 +1146,7 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             ```
         rewind_time:
             The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
-            there is none, and unset if the source was below feature level 21.
+            there is none, and unset if the source does not write watermarks.
 
             ```proto
             optional google.protobuf.Timestamp rewind_time = 11;
@@ -1159,7 +1159,7 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             optional malachi.v1.RestoredUsers users = 12;
             ```
         adopts:
-            This cluster adopts restored topics in the background, which needs feature level 23.
+            Always true: this cluster adopts restored topics in the background.
 
             ```proto
             bool adopts = 13;
@@ -1714,8 +1714,7 @@ class RestorePoliciesRequest(Message[_RestorePoliciesRequestFields]):
             ```
         defer_users:
             Leave out the users if this cluster already enforces access control. Their applications then
-            cannot write to an empty topic before the restore has replaced it. Brokers before 0.8.0 ignore
-            this field in binary requests.
+            cannot write to an empty topic before the restore has replaced it.
 
             ```proto
             bool defer_users = 3;

@@ -35,7 +35,7 @@ check_version("0.15.0")
 class TransactionService(Protocol):
     """
     TransactionService writes to several topics atomically, and manages the transactions of native
-    and Kafka clients. It needs feature level 19. Older brokers return `unimplemented`.
+    and Kafka clients.
     """
     async def transact(self, request: TransactRequest, ctx: RequestContext[TransactRequest, TransactResponse], /) -> TransactResponse:
         """
@@ -122,7 +122,7 @@ class TransactionServiceASGIApplication(ConnectASGIApplication[TransactionServic
 class TransactionServiceClient(ConnectClient, service=TransactionService):
     """
     TransactionService writes to several topics atomically, and manages the transactions of native
-    and Kafka clients. It needs feature level 19. Older brokers return `unimplemented`.
+    and Kafka clients.
     """
 
     if TYPE_CHECKING:
@@ -209,7 +209,7 @@ class TransactionServiceClient(ConnectClient, service=TransactionService):
 class TransactionServiceSync(Protocol):
     """
     TransactionService writes to several topics atomically, and manages the transactions of native
-    and Kafka clients. It needs feature level 19. Older brokers return `unimplemented`.
+    and Kafka clients.
     """
     def transact(self, request: TransactRequest, ctx: RequestContext[TransactRequest, TransactResponse], /) -> TransactResponse:
         """
@@ -290,7 +290,7 @@ class TransactionServiceWSGIApplication(ConnectWSGIApplication[TransactionServic
 class TransactionServiceClientSync(ConnectClientSync, service=TransactionServiceSync):
     """
     TransactionService writes to several topics atomically, and manages the transactions of native
-    and Kafka clients. It needs feature level 19. Older brokers return `unimplemented`.
+    and Kafka clients.
     """
 
     if TYPE_CHECKING:

@@ -66,22 +66,21 @@ export type Grants = Message<"malachi.v1.Grants"> & {
   cluster: ClusterRole;
 
   /**
-   * Patterns of Kafka groups to use. Their offsets also need `consume`. Needs feature level 15.
+   * Patterns of Kafka groups to use. Their offsets also need `consume`.
    *
    * @generated from field: repeated string group = 7;
    */
   group: string[];
 
   /**
-   * Patterns of transactional IDs: those of Kafka producers, and the producers of Transact. Needs
-   * feature level 19.
+   * Patterns of transactional IDs: those of Kafka producers, and the producers of Transact.
    *
    * @generated from field: repeated string transaction = 8;
    */
   transaction: string[];
 
   /**
-   * Patterns of the schema registry's subjects to change. Needs feature level 20.
+   * Patterns of the schema registry's subjects to change.
    *
    * @generated from field: repeated string subject = 9;
    */
@@ -102,8 +101,7 @@ export const GrantsSchema: GenMessage<Grants> = /*@__PURE__*/
  */
 export type User = Message<"malachi.v1.User"> & {
   /**
-   * 1 to 128 letters, digits, `.`, `_`, `-` or `@`, starting with a letter or digit. From feature
-   * level 18, it can also start with `_` or `$`, and contain any printable ASCII character, but not
+   * 1 to 128 printable ASCII characters. It starts with a letter, a digit, `_` or `$`, and does not
    * end with a space. The grants of `anonymous` apply to callers without a credential.
    *
    * @generated from field: string name = 1;
@@ -128,9 +126,9 @@ export type User = Message<"malachi.v1.User"> & {
   limits?: UserLimits | undefined;
 
   /**
-   * An OIDC token that meets any of these conditions gets this user's grants. Each is `CLAIM=VALUE`,
-   * or, from feature level 7, `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A
-   * condition without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
+   * An OIDC token that meets any of these conditions gets this user's grants. Each is
+   * `CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A condition
+   * without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
    *
    * @generated from field: repeated string oidc = 5;
    */
@@ -145,7 +143,7 @@ export type User = Message<"malachi.v1.User"> & {
 
   /**
    * Unset if the user has none. In PutUser, unset keeps the stored passwords, and an empty message
-   * removes them. Needs feature level 18.
+   * removes them.
    *
    * @generated from field: malachi.v1.Passwords passwords = 7;
    */
@@ -153,7 +151,7 @@ export type User = Message<"malachi.v1.User"> & {
 
   /**
    * Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
-   * message removes them. Needs feature level 18.
+   * message removes them.
    *
    * @generated from field: malachi.v1.Certificates certificates = 8;
    */
@@ -390,8 +388,8 @@ export type Passwords = Message<"malachi.v1.Passwords"> & {
   scram: ScramVerifier[];
 
   /**
-   * The only password that SASL PLAIN accepts; if unset, it accepts any. From feature level 21,
-   * PutUser sets this when it replaces one of two passwords, and keeps it while both stay the same.
+   * The only password that SASL PLAIN accepts; if unset, it accepts any. PutUser sets this when it
+   * replaces one of two passwords, and keeps it while both stay the same.
    *
    * @generated from field: malachi.v1.ScramMechanism plain = 2;
    */
@@ -542,7 +540,7 @@ export type UserLimits = Message<"malachi.v1.UserLimits"> & {
 
   /**
    * Active ranges of all topics that the user may manage, in the whole cluster. Creating a topic or
-   * splitting a range beyond it fails with LIMIT_EXCEEDED. Needs feature level 7.
+   * splitting a range beyond it fails with LIMIT_EXCEEDED.
    *
    * @generated from field: uint32 ranges = 4;
    */
@@ -838,7 +836,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   hints: string[];
 
   /**
-   * Set if the credential is a token that was created with `read_keys`.
+   * Repeats `keys` if the token can only read one key or prefix.
    *
    * @generated from field: malachi.v1.ReadKeys read_keys = 11;
    */
@@ -860,7 +858,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   acls: Acl[];
 
   /**
-   * For the names in the request. Brokers before 0.7.0 leave it unset.
+   * For the names in the request.
    *
    * @generated from field: malachi.v1.Permissions permissions = 14;
    */
@@ -875,7 +873,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   denyAcls: Acl[];
 
   /**
-   * Set if the credential is a token that was created with `keys`.
+   * Set if the credential is a token that is limited to some record keys.
    *
    * @generated from field: malachi.v1.TokenKeys keys = 16;
    */
@@ -1025,14 +1023,14 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
   subject: string;
 
   /**
-   * Let the token read only one record key or prefix. It needs feature level 10.
+   * Another spelling of `keys`, whose `read` has one key or prefix.
    *
    * @generated from field: malachi.v1.ReadKeys read_keys = 5;
    */
   readKeys?: ReadKeys | undefined;
 
   /**
-   * Let the token read some record keys, and write others. It needs feature level 23.
+   * Let the token read some record keys, and write others.
    *
    * @generated from field: malachi.v1.TokenKeys keys = 6;
    */
@@ -1109,8 +1107,7 @@ export const KeySetSchema: GenMessage<KeySet> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 14);
 
 /**
- * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
- * `key_prefix` is within the limit, and cannot use the RAW encoding.
+ * A short form of TokenKeys whose `read` has one key or prefix, and which has no `write`.
  *
  * @generated from message malachi.v1.ReadKeys
  */
@@ -1352,14 +1349,14 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
   acceptDeny: boolean;
 
   /**
-   * With `name`: also return `stored_bytes`. Brokers before 0.8.0 ignore this field in binary requests.
+   * With `name`: also return `stored_bytes`.
    *
    * @generated from field: bool with_stored_bytes = 4;
    */
   withStoredBytes: boolean;
 
   /**
-   * Also return `restored_version`. Brokers before 0.8.0 ignore this field in binary requests.
+   * Also return `restored_version`.
    *
    * @generated from field: bool with_restored_version = 5;
    */
@@ -1480,7 +1477,7 @@ export type ChangeAclsResponse = Message<"malachi.v1.ChangeAclsResponse"> & {
   unconfirmedBrokers: string[];
 
   /**
-   * Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+   * Set if the request has DENY ACLs.
    *
    * @generated from field: bool deny_applied = 2;
    */
@@ -1875,7 +1872,7 @@ export const ScramMechanismSchema: GenEnum<ScramMechanism> = /*@__PURE__*/
 /**
  * Manages users, API keys and tokens. Callers send a key, a token or an OIDC token as
  * `Authorization: Bearer`, or present a client certificate. These calls are authorized in every
- * access mode. All except WhoAmI need feature level 6.
+ * access mode.
  *
  * @generated from service malachi.v1.AccessService
  */
@@ -1904,7 +1901,7 @@ export const AccessService: GenService<{
   /**
    * Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
    * are created after it has returned work. The caller must use an API key of that user, or be an
-   * admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+   * admin.
    *
    * @generated from rpc malachi.v1.AccessService.RevokeSubject
    */
@@ -1944,9 +1941,9 @@ export const AccessService: GenService<{
     output: typeof ListUsersResponseSchema;
   },
   /**
-   * Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-   * ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-   * what it is denied itself, or delete a DENY ACL.
+   * Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+   * Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+   * itself, or delete a DENY ACL.
    *
    * @generated from rpc malachi.v1.AccessService.ChangeAcls
    */

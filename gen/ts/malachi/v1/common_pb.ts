@@ -77,7 +77,6 @@ export type Header = Message<"malachi.v1.Header"> & {
 
   /**
    * Marks the value as null, which Kafka distinguishes from an empty one. `value` is then empty.
-   * Below feature level 16, a broker can store an empty value instead.
    *
    * @generated from field: bool null = 3;
    */
@@ -130,9 +129,7 @@ export type Record = Message<"malachi.v1.Record"> & {
   topic: string;
 
   /**
-   * Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing. It
-   * needs feature level 11: older brokers ignore this field in binary requests, and store an empty
-   * value.
+   * Marks the key as deleted. A tombstone has no value, and without a key it deletes nothing.
    *
    * @generated from field: bool tombstone = 6;
    */
@@ -148,8 +145,7 @@ export type Record = Message<"malachi.v1.Record"> & {
 
   /**
    * The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
-   * tombstone then deletes its key only in this partition. It needs feature level 16: older brokers
-   * ignore this field in binary requests.
+   * tombstone then deletes its key only in this partition.
    *
    * @generated from field: optional int32 to_partition = 8;
    */

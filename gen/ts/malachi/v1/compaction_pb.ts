@@ -97,8 +97,7 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
 
   /**
    * Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-   * topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey. Brokers
-   * before 0.7.0 refuse the request.
+   * topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
    *
    * @generated from field: malachi.v1.Payload decoded_key = 6;
    */
@@ -127,8 +126,8 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
 
   /**
    * How long the tombstone stays after the records are removed, instead of the policy's
-   * `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
-   * the default is a week while no policy or override sets a retention for tombstones.
+   * `tombstone_retention`. The default is a week while no policy or override sets a retention for
+   * tombstones.
    *
    * @generated from field: google.protobuf.Duration marker_retention = 10;
    */
@@ -168,7 +167,7 @@ export type EraseKeyResponse = Message<"malachi.v1.EraseKeyResponse"> & {
   outOfReach: string[];
 
   /**
-   * Whether the tombstone gets `key_schema_header`. Brokers before 0.6.0 ignore that field.
+   * Whether the tombstone gets `key_schema_header`.
    *
    * @generated from field: bool has_key_schema_header = 4;
    */
@@ -183,7 +182,7 @@ export type EraseKeyResponse = Message<"malachi.v1.EraseKeyResponse"> & {
 
   /**
    * The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
-   * pass. Brokers before 0.7.0 return none.
+   * pass.
    *
    * @generated from field: repeated malachi.v1.KeyForm forms = 6;
    */
@@ -405,9 +404,9 @@ export type Erasure = Message<"malachi.v1.Erasure"> & {
   unreachedBuckets: number;
 
   /**
-   * Number of records, other than tombstones, that the EraseKey call has removed so far. All erasures
-   * of one call, in all partitions and encodings, show the same total. It omits records that
-   * retention or compaction removed first. Unset if the call was made below feature level 22.
+   * Number of records, other than tombstones, that the EraseKey call has removed so far. All
+   * erasures of one call, in all partitions and encodings, show the same total. It omits records
+   * that retention or compaction removed first. Unset if the erasure has no count.
    *
    * @generated from field: optional uint64 removed_records = 24;
    */
@@ -463,7 +462,7 @@ export const Erasure_StateSchema: GenEnum<Erasure_State> = /*@__PURE__*/
  */
 export enum Erasure_Marker {
   /**
-   * The broker is older than 0.6.0, or no longer lists the erasure.
+   * The broker no longer lists the erasure.
    *
    * @generated from enum value: MARKER_UNSPECIFIED = 0;
    */
@@ -505,8 +504,8 @@ export const Erasure_MarkerSchema: GenEnum<Erasure_Marker> = /*@__PURE__*/
   enumDesc(file_malachi_v1_compaction, 7, 1);
 
 /**
- * CompactionService compacts topics and erases keys. Both need a bucket and feature level 12, and
- * otherwise fail with CONFLICT. Older brokers return `unimplemented`.
+ * CompactionService compacts topics and erases keys. Both need a bucket, and otherwise fail with
+ * CONFLICT.
  *
  * @generated from service malachi.v1.CompactionService
  */

@@ -75,7 +75,7 @@ export type ProduceIfRequest = Message<"malachi.v1.ProduceIfRequest"> & {
 
   /**
    * An earlier attempt had an unknown outcome. Before a refusal, the broker then looks for that
-   * attempt in the key's history. Brokers before 0.6.0 ignore this field in binary requests.
+   * attempt in the key's history.
    *
    * @generated from field: bool retry = 7;
    */
@@ -158,7 +158,7 @@ export const ConditionalService: GenService<{
    * The call fails with CONFLICT if another partition holds a value of the key.
    *
    * The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-   * sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+   * sets `key_index`.
    *
    * To retry safely:
    *

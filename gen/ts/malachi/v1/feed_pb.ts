@@ -167,8 +167,6 @@ export const FeedService: GenService<{
    * repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
    * `nearest_cursor` here.
    *
-   * It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
-   *
    * @generated from rpc malachi.v1.FeedService.Follow
    */
   follow: {

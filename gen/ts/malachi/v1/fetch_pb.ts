@@ -121,7 +121,6 @@ export type Filter = Message<"malachi.v1.Filter"> & {
   /**
    * The whole key in any encoding: the JSON that `decode` shows, or a string without its quotes. A
    * key without a schema must equal these bytes. All ranges are read. It does not need `decode`.
-   * Older brokers ignore it, so check `decoding.matched_keys`.
    *
    * @generated from field: malachi.v1.Payload decoded_key = 8;
    */
@@ -149,7 +148,7 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
   /**
    * Cursor from an earlier response; empty uses `start`. PARTITION@OFFSET, such as `2@20000`, reads
    * only that Kafka partition, as a Kafka consumer does, and returns a cursor of the same form.
-   * That fails with CONFLICT in an elastic topic, and with INVALID_CURSOR at an older broker.
+   * That fails with CONFLICT in an elastic topic.
    *
    * @generated from field: string cursor = 2;
    */
@@ -172,7 +171,7 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
 
   /**
    * Maximum payload bytes per page, up to 8 MiB; 0 means 1 MiB. The first record is returned
-   * whatever its size. From 0.6.0, the encoding RAW allows 12 MiB.
+   * whatever its size. The encoding RAW allows 12 MiB.
    *
    * @generated from field: int32 max_bytes = 5;
    */
@@ -224,7 +223,7 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
   /**
    * With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
    * are converted. In version 1, a tombstone is a record with an empty value. Large records need
-   * version 3: for an older client, the page ends before such a batch, and the next fails with
+   * version 3: with a lower version, the page ends before such a batch, and the next fails with
    * CONFLICT. Version 4 holds compressed Kafka batches.
    *
    * @generated from field: uint32 batch_version = 12;
@@ -243,16 +242,15 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
   /**
    * Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
    * needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
-   * cursor always returns one. Below feature level 22, the cursor is an ordinary one.
+   * cursor always returns one.
    *
    * @generated from field: bool key_cursor = 14;
    */
   keyCursor: boolean;
 
   /**
-   * A random number that a consumer keeps. It selects the range whose primary the response's `server`
-   * names, so that the consumers of a topic spread over the brokers. In JSON, brokers before 0.8.0
-   * refuse it.
+   * A random number that a consumer keeps. It selects the range whose primary the response's
+   * `server` names, so that the consumers of a topic spread over the brokers.
    *
    * @generated from field: uint32 hint_seed = 15;
    */
@@ -315,7 +313,7 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
 
   /**
    * Only from Poll: where `records` are stored, in the same order. A group member needs this to
-   * commit part of a page. Older brokers omit it.
+   * commit part of a page.
    *
    * @generated from field: repeated malachi.v1.RecordSpan spans = 7;
    */
@@ -323,14 +321,14 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
 
   /**
    * Bytes that the filter scanned, which count against the read rate. Unset if no filter was
-   * applied: older brokers ignore it.
+   * applied.
    *
    * @generated from field: optional int64 scanned_bytes = 8;
    */
   scannedBytes?: bigint | undefined;
 
   /**
-   * Set if `decode` or `filter.decoded_key` was applied: older brokers ignore them.
+   * Set if `decode` or `filter.decoded_key` was applied.
    *
    * @generated from field: malachi.v1.DecodeReport decoding = 9;
    */
@@ -542,7 +540,7 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
 
   /**
    * The record is the tombstone of an erasure: delete your copies of the key's earlier records. No
-   * client can write one. Brokers before 0.8.0 do not set this.
+   * client can write one.
    *
    * @generated from field: bool erase_marker = 13;
    */
@@ -827,7 +825,7 @@ export type GetCursorResponse = Message<"malachi.v1.GetCursorResponse"> & {
   servers: string[];
 
   /**
-   * The request had `timestamp`. Check this, because brokers before 0.6.0 ignore that field.
+   * The request had `timestamp`.
    *
    * @generated from field: bool by_timestamp = 3;
    */
@@ -1180,7 +1178,7 @@ export const FetchService: GenService<{
   },
   /**
    * ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-   * runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+   * runs until the call's deadline.
    *
    * If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
    * `KeyProblem.Kind`.

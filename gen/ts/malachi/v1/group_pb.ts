@@ -89,8 +89,8 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   sessionMs: number;
 
   /**
-   * Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
-   * as many as the member processes well within its session, up to 1000.
+   * Maximum records per page, as in FetchRequest. With 0, the broker chooses as many as the member
+   * processes well within its session, up to 1000.
    *
    * @generated from field: int32 max_records = 10;
    */
@@ -171,8 +171,7 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
 
   /**
    * Slices of which the member already holds more records than it can work on. Their ranges are
-   * read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
-   * requests.
+   * read only if the others have no records.
    *
    * @generated from field: repeated malachi.v1.KeySlice crowded = 21;
    */
@@ -220,7 +219,7 @@ export type PollResponse = Message<"malachi.v1.PollResponse"> & {
   aliveMs: number;
 
   /**
-   * The broker applied the request's `end`. Older brokers ignore that field.
+   * The broker applied the request's `end`.
    *
    * @generated from field: bool end_applied = 5;
    */
@@ -236,7 +235,7 @@ export type PollResponse = Message<"malachi.v1.PollResponse"> & {
 
   /**
    * All of the page's spans in one range have the same slice, so spans with different slices can be
-   * processed in any order. Brokers before 0.7.0 do not guarantee that.
+   * processed in any order.
    *
    * @generated from field: bool can_interleave = 7;
    */
@@ -297,7 +296,7 @@ export type Assignment = Message<"malachi.v1.Assignment"> & {
   commitWanted: boolean;
 
   /**
-   * One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
+   * One of the ranges is `interrupted`.
    *
    * @generated from field: bool interrupted = 7;
    */
@@ -347,16 +346,14 @@ export type AssignedRange = Message<"malachi.v1.AssignedRange"> & {
 
   /**
    * Owners of the range have repeatedly ended without leaving the group or committing, perhaps
-   * because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
-   * owner is enough. Always false below feature level 8.
+   * because a record made them crash. See `CommitRequest.attempt`.
    *
    * @generated from field: bool interrupted = 4;
    */
   interrupted: boolean;
 
   /**
-   * With `interrupted`, from feature level 22: a record that was appended after this time has not
-   * caused the crashes.
+   * With `interrupted`: a record that was appended after this time has not caused the crashes.
    *
    * @generated from field: google.protobuf.Timestamp interrupt_time = 5;
    */
@@ -569,7 +566,7 @@ export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
   /**
    * The record of that page that the member processes next, by its slice and its own offset. All
    * earlier records of its range are committed. If the member then ends without leaving the group
-   * or committing the record, the group counts one crash for that record. Needs feature level 8.
+   * or committing the record, the group counts one crash for that record.
    *
    * @generated from field: malachi.v1.Delivered attempt = 7;
    */
@@ -723,7 +720,7 @@ export type LeaveRequest = Message<"malachi.v1.LeaveRequest"> & {
 
   /**
    * The member leaves because a record takes too long. The group counts that like a crash, so that
-   * the record can become a dead letter. Brokers before 0.6.0 ignore this field in binary requests.
+   * the record can become a dead letter.
    *
    * @generated from field: bool timed_out = 7;
    */
@@ -1094,7 +1091,7 @@ export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> 
 
   /**
    * Set if the group has members, its lag is a minute old, and one of several ranges or partitions
-   * has four fifths of it. More members do not help then. Brokers before 0.8.0 leave it unset.
+   * has four fifths of it. More members do not help then.
    *
    * @generated from field: malachi.v1.RangeNumber stuck_range = 20;
    */
@@ -1271,8 +1268,8 @@ export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
     /**
      * Reset to a cursor of this topic. PARTITION@OFFSET, such as `2@20000`, sets one offset of a
      * Kafka group, and leaves the others. If there is no group, it creates a Kafka group, which
-     * needs the `group` grant. Older brokers refuse that form with INVALID_CURSOR. From 0.6.0, commas
-     * separate the offsets of several partitions, in ascending order.
+     * needs the `group` grant. Commas separate the offsets of several partitions, in ascending
+     * order.
      *
      * @generated from field: string cursor = 4;
      */
@@ -1280,9 +1277,9 @@ export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
     case: "cursor";
   } | {
     /**
-     * Move one range of a native group past the record with this ID, which must be the range's first
-     * uncommitted record. `force` evicts only the range's owner. A dry run also accepts a range ID,
-     * to find that record. Needs the grant to read the topic, and feature level 22.
+     * Move one range of a native group past the record with this ID, which must be the range's
+     * first uncommitted record. `force` evicts only the range's owner. A dry run also accepts a
+     * range ID, to find that record. Needs the grant to read the topic.
      *
      * @generated from field: string skip = 7;
      */

@@ -111,7 +111,7 @@ export type MirrorReport = Message<"malachi.v1.MirrorReport"> & {
   stopText: string;
 
   /**
-   * The partition has never caught up. Versions before 0.7.0 do not set it.
+   * The partition has never caught up.
    *
    * @generated from field: bool first_copy = 7;
    */
@@ -265,8 +265,8 @@ export type Mirror = Message<"malachi.v1.Mirror"> & {
   copiedEndOffsets: bigint[];
 
   /**
-   * By partition, the source's offset after the last one that was copied or appended late. It is empty
-   * if `copied_end_offsets` is, and from brokers before 0.7.0.
+   * By partition, the source's offset after the last one that was copied or appended late. It is
+   * empty if `copied_end_offsets` is.
    *
    * @generated from field: repeated int64 late_end_offsets = 9;
    */
@@ -612,7 +612,7 @@ export type CopiedGroup = Message<"malachi.v1.CopiedGroup"> & {
 
   /**
    * Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
-   * `offsets` must be empty. It is ignored below feature level 22.
+   * `offsets` must be empty.
    *
    * @generated from field: repeated malachi.v1.CopiedOffset checkpoint = 4;
    */
@@ -862,7 +862,6 @@ export type RewindMirrorGroupsRequest = Message<"malachi.v1.RewindMirrorGroupsRe
 
   /**
    * Leave a partition without a checkpoint where it is, instead of moving it to the log start.
-   * Brokers before 0.8.0 ignore this field in binary requests.
    *
    * @generated from field: bool only_to_checkpoints = 4;
    */
@@ -931,7 +930,7 @@ export type RewindMirrorGroupsResponse = Message<"malachi.v1.RewindMirrorGroupsR
   groups: RewoundGroup[];
 
   /**
-   * The cluster's feature level allows checkpoints.
+   * Always true.
    *
    * @generated from field: bool can_rewind = 2;
    */
@@ -1021,7 +1020,7 @@ export const AppendLateBatchResponseSchema: GenMessage<AppendLateBatchResponse> 
 /**
  * MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
  * topic in another cluster. `malachi mirror` is its client, and only that command connects to the
- * source. It needs feature level 21. Older brokers return `unimplemented`.
+ * source.
  *
  * All offsets are Kafka offsets. The calls that copy fail with CONFLICT unless the mirror's state is
  * COPYING, and with TOPIC_NOT_FOUND if the topic has another UID.
@@ -1041,7 +1040,7 @@ export const MirrorService: GenService<{
     output: typeof CreateMirrorResponseSchema;
   },
   /**
-   * CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+   * CheckMirror fails as CreateMirror would, and creates nothing.
    *
    * @generated from rpc malachi.v1.MirrorService.CheckMirror
    */
@@ -1118,9 +1117,9 @@ export const MirrorService: GenService<{
     output: typeof PromoteMirrorResponseSchema;
   },
   /**
-   * RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-   * with `source_lost`. A partition without a checkpoint moves to its log start, unless
-   * `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+   * RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+   * promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+   * `only_to_checkpoints` is set. It can be repeated.
    *
    * @generated from rpc malachi.v1.MirrorService.RewindMirrorGroups
    */
@@ -1132,7 +1131,7 @@ export const MirrorService: GenService<{
   /**
    * AppendLateBatch appends records that the source has beyond the copy to the same partition of a
    * promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-   * `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+   * `late_end_offsets`, or the call fails with CONFLICT.
    *
    * @generated from rpc malachi.v1.MirrorService.AppendLateBatch
    */

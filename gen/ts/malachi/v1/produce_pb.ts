@@ -55,8 +55,7 @@ export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
    * stores only the records that are missing. Use a random string of 16 to 128 characters, and a
    * new one at each start of the program: a range that has stored other records under the same
    * sequence fails with STALE_SEQUENCE. Send one request at a time per producer and topic, unless
-   * you set `after_sequence`, and resend it unchanged. Brokers below feature level 6 do not know
-   * this field; see `GetRoutesResponse.level`.
+   * you set `after_sequence`, and resend it unchanged.
    *
    * @generated from field: string producer = 5;
    */
@@ -71,13 +70,13 @@ export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
   sequence: bigint;
 
   /**
-   * Lets a producer have several requests in flight, from feature level 21. It needs `producer`, or
-   * one batch with a producer ID in epoch 0. Set it to 0 if all earlier requests have a final result,
-   * and otherwise to the sequence of the previous one, which must also have this field and go to
-   * the same broker. The request is stored only after all of the previous one, and otherwise fails
-   * with CONFLICT or RANGE_BLOCKED. Resend only the oldest request, without this field. If that fails
-   * with the metadata `superseded`, a later request proves it to be stored, and the value is its
-   * append time in Unix nanoseconds.
+   * Lets a producer have several requests in flight. It needs `producer`, or one batch with a
+   * producer ID in epoch 0. Set it to 0 if all earlier requests have a final result, and otherwise
+   * to the sequence of the previous one, which must also have this field and go to the same broker.
+   * The request is stored only after all of the previous one, and otherwise fails with CONFLICT or
+   * RANGE_BLOCKED. Resend only the oldest request, without this field. If that fails with the
+   * metadata `superseded`, a later request proves it to be stored, and the value is its append time
+   * in Unix nanoseconds.
    *
    * @generated from field: optional uint64 after_sequence = 7;
    */
@@ -409,9 +408,8 @@ export type GetRoutesResponse = Message<"malachi.v1.GetRoutesResponse"> & {
   servers: string[];
 
   /**
-   * The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
-   * honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
-   * duplicates. Send a tombstone only from level 11: an older broker would store an empty value.
+   * The cluster's feature level. A client compares it with the lowest level that it supports,
+   * because a broker ignores the fields that it does not know in a binary request.
    *
    * @generated from field: uint32 level = 5;
    */
@@ -426,7 +424,7 @@ export type GetRoutesResponse = Message<"malachi.v1.GetRoutesResponse"> & {
 
   /**
    * Size limit of a record in this topic. Above 1 MiB, a key can have 1 MiB, and a record 16,384
-   * headers with keys of any length. Brokers before 0.6.0 send 0, which means 1 MiB.
+   * headers with keys of any length.
    *
    * @generated from field: int32 record_max_bytes = 7;
    */

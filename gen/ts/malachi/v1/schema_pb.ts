@@ -190,8 +190,7 @@ export type EncodeJsonResponse = Message<"malachi.v1.EncodeJsonResponse"> & {
   id: number;
 
   /**
-   * The bytes at the start of `data` that are left out if a header names the schema. Older brokers
-   * return 0.
+   * The bytes at the start of `data` that are left out if a header names the schema.
    *
    * @generated from field: int32 prefix_bytes = 3;
    */
@@ -214,8 +213,8 @@ export const EncodeJsonResponseSchema: GenMessage<EncodeJsonResponse> = /*@__PUR
 
 /**
  * SchemaService gives clients the schemas that the brokers decode with: those of the built-in
- * registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's REST
- * API. Older brokers return `unimplemented`.
+ * registry, or of the one in `schema_registry_url`. Subjects are managed through the registry's
+ * REST API.
  *
  * @generated from service malachi.v1.SchemaService
  */

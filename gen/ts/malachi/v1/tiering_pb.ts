@@ -205,7 +205,7 @@ export type GetTieringStatusResponse = Message<"malachi.v1.GetTieringStatusRespo
   foreignBytes: bigint;
 
   /**
-   * Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+   * Unset if the cluster has no users or ACLs, or has no bucket.
    *
    * @generated from field: malachi.v1.UsersBackupStatus users_backup = 19;
    */
@@ -871,7 +871,7 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
   /**
    * The time of the newest watermark that this page's transactional topics reach or, with
    * `rewind_groups`, all its topics. It is the Unix epoch if there is none, and unset if the source
-   * was below feature level 21.
+   * does not write watermarks.
    *
    * @generated from field: google.protobuf.Timestamp complete_time = 9;
    */
@@ -886,7 +886,7 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
 
   /**
    * The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
-   * there is none, and unset if the source was below feature level 21.
+   * there is none, and unset if the source does not write watermarks.
    *
    * @generated from field: google.protobuf.Timestamp rewind_time = 11;
    */
@@ -901,7 +901,7 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
   users?: RestoredUsers | undefined;
 
   /**
-   * This cluster adopts restored topics in the background, which needs feature level 23.
+   * Always true: this cluster adopts restored topics in the background.
    *
    * @generated from field: bool adopts = 13;
    */
@@ -1312,8 +1312,7 @@ export type RestorePoliciesRequest = Message<"malachi.v1.RestorePoliciesRequest"
 
   /**
    * Leave out the users if this cluster already enforces access control. Their applications then
-   * cannot write to an empty topic before the restore has replaced it. Brokers before 0.8.0 ignore
-   * this field in binary requests.
+   * cannot write to an empty topic before the restore has replaced it.
    *
    * @generated from field: bool defer_users = 3;
    */

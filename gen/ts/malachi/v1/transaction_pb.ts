@@ -560,7 +560,7 @@ export const GiveUpTransactionResponseSchema: GenMessage<GiveUpTransactionRespon
 
 /**
  * TransactionService writes to several topics atomically, and manages the transactions of native
- * and Kafka clients. It needs feature level 19. Older brokers return `unimplemented`.
+ * and Kafka clients.
  *
  * @generated from service malachi.v1.TransactionService
  */

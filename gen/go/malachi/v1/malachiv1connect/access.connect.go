@@ -134,7 +134,7 @@ type AccessServiceClient interface {
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
 	// are created after it has returned work. The caller must use an API key of that user, or be an
-	// admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+	// admin.
 	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
@@ -142,9 +142,9 @@ type AccessServiceClient interface {
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
-	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-	// ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-	// what it is denied itself, or delete a DENY ACL.
+	// Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+	// Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+	// itself, or delete a DENY ACL.
 	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
 	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
 	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)
@@ -169,7 +169,7 @@ type AccessServiceHandler interface {
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
 	// are created after it has returned work. The caller must use an API key of that user, or be an
-	// admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+	// admin.
 	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
@@ -177,9 +177,9 @@ type AccessServiceHandler interface {
 	DeleteUser(context.Context, *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error)
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
-	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-	// ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
-	// what it is denied itself, or delete a DENY ACL.
+	// Creates and deletes Kafka ACLs, atomically. It needs an admin or the ACL ALTER on the cluster.
+	// Only an admin can create an ACL that its own ACLs do not include, allow what it is denied
+	// itself, or delete a DENY ACL.
 	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
 	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
 	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)

@@ -468,30 +468,29 @@ type AdminServiceClient interface {
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-	// it. Brokers before 0.7.0 do not have it.
+	// it.
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-	// then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-	// drains first: the brokers upload its remaining records and its groups, for at most an hour.
+	// then frees the name, and deletes the data in the background. A tiered topic drains first: the
+	// brokers upload its remaining records and its groups, for at most an hour.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
-	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-	// The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-	// background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+	// UID. The topic is usable on return. The cluster then copies its objects in the background. A
 	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
 	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-	// restored topic of this cluster needs the objects. After any other error, repeat the call.
+	// It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+	// cluster needs the objects. After any other error, repeat the call.
 	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
 	// TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
 	// topic has deletion protection or tiering is paused. After any other error, some ranges may have
-	// been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+	// been trimmed; repeat the call.
 	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
@@ -534,7 +533,7 @@ type AdminServiceClient interface {
 	// ListVnodes lists the vnodes (metadata shards) by ID, and shows the progress of a split.
 	ListVnodes(context.Context, *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error)
 	// SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-	// when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+	// when ListVnodes shows the new vnode as ACTIVE.
 	SplitVnode(context.Context, *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error)
 	// AddVnode is SplitVnode for the vnode with the most topics, at the middle of its arc.
 	AddVnode(context.Context, *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error)
@@ -555,8 +554,8 @@ type AdminServiceClient interface {
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
 	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-	// was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-	// topics that the caller may flush. From feature level 23, it writes the backup of the users.
+	// was deleted before the call. It also waits for the records and groups of the draining topics
+	// that the caller may flush, and writes the backup of the users.
 	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
@@ -565,15 +564,15 @@ type AdminServiceClient interface {
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
 	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-	// relaxes the access mode. Set `defer_users` if applications are running.
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+	// restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+	// source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+	// mode. Set `defer_users` if applications are running.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-	// record and has as many Kafka partitions, and the cluster copies the objects in the background.
-	// Groups are rewound only with `rewind_time` or `rewind_groups`.
+	// go to new ranges. It replaces a topic of that name that has never held a record and has as many
+	// Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+	// with `rewind_time` or `rewind_groups`.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
 	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
 	// no longer needed. If the cluster is already adopting the topic, the call moves it to the front
@@ -604,30 +603,29 @@ type AdminServiceHandler interface {
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
-	// it. Brokers before 0.7.0 do not have it.
+	// it.
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-	// then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
-	// drains first: the brokers upload its remaining records and its groups, for at most an hour.
+	// then frees the name, and deletes the data in the background. A tiered topic drains first: the
+	// brokers upload its remaining records and its groups, for at most an hour.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
-	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-	// The topic is usable on return. From feature level 23, the cluster then copies its objects in the
-	// background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
+	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new
+	// UID. The topic is usable on return. The cluster then copies its objects in the background. A
 	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
 	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
-	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
-	// restored topic of this cluster needs the objects. After any other error, repeat the call.
+	// It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
+	// cluster needs the objects. After any other error, repeat the call.
 	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
 	// TrimTopic deletes a topic's oldest records. It cannot be undone. It fails with CONFLICT if the
 	// topic has deletion protection or tiering is paused. After any other error, some ranges may have
-	// been trimmed; repeat the call. Below feature level 21, it deletes only whole sealed segments.
+	// been trimmed; repeat the call.
 	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
@@ -670,7 +668,7 @@ type AdminServiceHandler interface {
 	// ListVnodes lists the vnodes (metadata shards) by ID, and shows the progress of a split.
 	ListVnodes(context.Context, *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error)
 	// SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
-	// when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+	// when ListVnodes shows the new vnode as ACTIVE.
 	SplitVnode(context.Context, *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error)
 	// AddVnode is SplitVnode for the vnode with the most topics, at the middle of its arc.
 	AddVnode(context.Context, *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error)
@@ -691,8 +689,8 @@ type AdminServiceHandler interface {
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
 	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-	// was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
-	// topics that the caller may flush. From feature level 23, it writes the backup of the users.
+	// was deleted before the call. It also waits for the records and groups of the draining topics
+	// that the caller may flush, and writes the backup of the users.
 	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
@@ -701,15 +699,15 @@ type AdminServiceHandler interface {
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
 	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
-	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
-	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-	// relaxes the access mode. Set `defer_users` if applications are running.
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. It also
+	// restores the users, grants, ACLs and access mode, if the call presents an admin key of the
+	// source, and this cluster has no users, ACLs or records of its own. It never relaxes the access
+	// mode. Set `defer_users` if applications are running.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
-	// record and has as many Kafka partitions, and the cluster copies the objects in the background.
-	// Groups are rewound only with `rewind_time` or `rewind_groups`.
+	// go to new ranges. It replaces a topic of that name that has never held a record and has as many
+	// Kafka partitions, and the cluster copies the objects in the background. Groups are rewound only
+	// with `rewind_time` or `rewind_groups`.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
 	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
 	// no longer needed. If the cluster is already adopting the topic, the call moves it to the front

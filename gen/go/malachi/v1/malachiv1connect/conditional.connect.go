@@ -56,7 +56,7 @@ type ConditionalServiceClient interface {
 	// The call fails with CONFLICT if another partition holds a value of the key.
 	//
 	// The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-	// sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+	// sets `key_index`.
 	//
 	// To retry safely:
 	//
@@ -96,7 +96,7 @@ type ConditionalServiceHandler interface {
 	// The call fails with CONFLICT if another partition holds a value of the key.
 	//
 	// The call needs the grants `write` and `read`. It fails with CONFLICT unless the topic's policy
-	// sets `key_index` and the cluster is at feature level 11. Older brokers return `unimplemented`.
+	// sets `key_index`.
 	//
 	// To retry safely:
 	//

@@ -46,8 +46,6 @@ type FeedServiceClient interface {
 	// A later call with that cursor can name other keys. Those that the cursor has continue without a
 	// repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
 	// `nearest_cursor` here.
-	//
-	// It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
 	Follow(context.Context, *v1.FollowRequest) (FeedServiceFollowClientStream, error)
 }
 
@@ -85,8 +83,6 @@ type FeedServiceHandler interface {
 	// A later call with that cursor can name other keys. Those that the cursor has continue without a
 	// repeat or a loss, and the others begin as `start` or `last` says. `BEYOND_END` has no
 	// `nearest_cursor` here.
-	//
-	// It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
 	Follow(context.Context, *v1.FollowRequest, FeedServiceFollowServerStream) error
 }
 

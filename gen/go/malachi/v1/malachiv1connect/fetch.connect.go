@@ -90,7 +90,7 @@ type FetchServiceClient interface {
 	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 	// ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-	// runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+	// runs until the call's deadline.
 	//
 	// If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
 	// `KeyProblem.Kind`.
@@ -135,7 +135,7 @@ type FetchServiceHandler interface {
 	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 	// ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
-	// runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+	// runs until the call's deadline.
 	//
 	// If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
 	// `KeyProblem.Kind`.

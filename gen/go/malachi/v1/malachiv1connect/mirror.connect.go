@@ -130,7 +130,7 @@ type MirrorServiceClient interface {
 	// CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
 	// offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
 	CreateMirror(context.Context, *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error)
-	// CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+	// CheckMirror fails as CreateMirror would, and creates nothing.
 	CheckMirror(context.Context, *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error)
 	// ListMirrors lists mirrors by name, including promoted ones.
 	ListMirrors(context.Context, *v1.ListMirrorsRequest) (*v1.ListMirrorsResponse, error)
@@ -151,13 +151,13 @@ type MirrorServiceClient interface {
 	// check that the copy is complete. Without `source_lost`, the call moves each copied group that is
 	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
-	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-	// with `source_lost`. A partition without a checkpoint moves to its log start, unless
-	// `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+	// promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+	// `only_to_checkpoints` is set. It can be repeated.
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-	// `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+	// `late_end_offsets`, or the call fails with CONFLICT.
 	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
@@ -172,7 +172,7 @@ type MirrorServiceHandler interface {
 	// CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
 	// offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
 	CreateMirror(context.Context, *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error)
-	// CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+	// CheckMirror fails as CreateMirror would, and creates nothing.
 	CheckMirror(context.Context, *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error)
 	// ListMirrors lists mirrors by name, including promoted ones.
 	ListMirrors(context.Context, *v1.ListMirrorsRequest) (*v1.ListMirrorsResponse, error)
@@ -193,13 +193,13 @@ type MirrorServiceHandler interface {
 	// check that the copy is complete. Without `source_lost`, the call moves each copied group that is
 	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
-	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-	// with `source_lost`. A partition without a checkpoint moves to its log start, unless
-	// `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
+	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a
+	// promotion with `source_lost`. A partition without a checkpoint moves to its log start, unless
+	// `only_to_checkpoints` is set. It can be repeated.
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-	// `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+	// `late_end_offsets`, or the call fails with CONFLICT.
 	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
