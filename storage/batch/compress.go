@@ -93,6 +93,16 @@ func (h *Header) decompress(buf, payload []byte) error {
 	return fmt.Errorf("batch codec %d: %w", uint8(h.Codec), ErrUnknownCodec)
 }
 
+// decompressStored is decompress for a batch that a broker has accepted. An earlier release, which
+// can also be the primary during an upgrade, accepts zstd frames that Check refuses.
+func (h *Header) decompressStored(buf, payload []byte) error {
+	err := h.decompress(buf, payload)
+	if err != nil && h.Codec == CodecZstd && !h.IsVerbatim() && compression.DecodeIrregularZstd(buf, payload) {
+		return nil
+	}
+	return err
+}
+
 // plainBuffers pools scratch buffers for decompressed payloads.
 var plainBuffers = sync.Pool{New: func() any { return new([]byte) }}
 

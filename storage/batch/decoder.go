@@ -44,7 +44,7 @@ func (d *Decoder) Open(b []byte) (Header, error) {
 			d.buf = make([]byte, h.PlainBytes)
 		}
 		plain = d.buf[:h.PlainBytes]
-		if err := h.decompress(plain, b[HeaderSize:]); err != nil {
+		if err := h.decompressStored(plain, b[HeaderSize:]); err != nil {
 			return Header{}, d.fail(err)
 		}
 	}

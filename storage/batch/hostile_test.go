@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch/compression/compressiontest"
 )
 
 // forge makes a batch of any payload under a header that says whatever edit wants, with right CRCs.
@@ -117,6 +118,30 @@ func TestCheckRejectsInconsistentHeader(t *testing.T) {
 	b := forge(payload, len(payload), 1, CodecNone, func(h *Header) { honest(h); h.MaxTime = 51 })
 	if _, err := Check(b); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("first record not of the first time: %v", err)
+	}
+}
+
+func TestIrregularZstdIsRefusedAtWriteAndReadableIfStored(t *testing.T) {
+	want := Record{Key: []byte("k"), Value: make([]byte, 300), Time: 50}
+	plain, p := appendRecord(nil, &want, 50), storage.PositionOfKey(want.Key)
+	forgeWith := func(frame []byte) []byte {
+		return forge(frame, len(plain), 1, CodecZstd, func(h *Header) {
+			h.Lowest, h.Highest, h.FirstTime, h.MaxTime = p, p, 50, 50
+		})
+	}
+	if _, err := CheckNative(forgeWith(compressiontest.MakeZstdWithTable(plain, 8))); err != nil {
+		t.Fatalf("a regular frame: %v", err)
+	}
+	for _, f := range compressiontest.ListIrregular(plain) {
+		b := forgeWith(f.Data)
+		if _, err := CheckNative(b); !errors.Is(err, storage.ErrInvalid) {
+			t.Errorf("%s: a write gives %v, want ErrInvalid", f.Name, err)
+		}
+		var d Decoder
+		var got Record
+		if _, err := d.Open(b); err != nil || !d.Next(&got) || !bytes.Equal(got.Value, want.Value) {
+			t.Errorf("%s: a read gives %x and %v, want %x", f.Name, got.Value, d.Err(), want.Value)
+		}
 	}
 }
 

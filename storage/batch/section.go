@@ -106,10 +106,16 @@ func (h *Header) decompressSections(plain, payload []byte) error {
 	return nil
 }
 
-// checkFrames checks that every Kafka consumer can decompress the sections of b (INV-W15). plain
-// is its uncompressed payload.
+// checkFrames checks that every consumer can decompress b, or its sections (INV-W15). plain is its
+// uncompressed payload.
 func (h *Header) checkFrames(b, plain []byte) error {
 	if !h.IsVerbatim() {
+		if h.Codec != CodecZstd {
+			return nil
+		}
+		if err := compression.Zstd.Check(b[HeaderSize:h.Size()], plain); err != nil {
+			return fmt.Errorf("batch payload is not standard zstd: %w: %w", err, storage.ErrInvalid)
+		}
 		return nil
 	}
 	stored, decoded := h.Sections(b), Sections(plain[h.sectionsStart():])

@@ -189,7 +189,7 @@ func TestClientsCannotForgeVerbatimBatches(t *testing.T) {
 		"later time":      checkForged(standard, func(s *Section) { s.MaxMillis++ }),
 		"unknown codec":   checkForged(standard, func(s *Section) { s.Codec = 0x21 }),
 	}
-	for _, f := range compressiontest.ListNonstandard(plain) {
+	for _, f := range append(compressiontest.ListNonstandard(plain), compressiontest.ListIrregular(plain)...) {
 		errs[f.Name] = checkForged(f, keep)
 	}
 	_, errs["another partition"] = CheckCopied(encodeFixture(t, fixtures()["verbatim-copied"]), 6)

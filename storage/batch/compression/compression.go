@@ -78,7 +78,7 @@ func (c Codec) Check(frame, plain []byte) error {
 	case LZ4:
 		return checkLZ4(frame, plain)
 	case Zstd:
-		return checkZstd(frame, plain)
+		return checkZstd(frame)
 	}
 	return nil
 }

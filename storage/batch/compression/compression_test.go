@@ -37,7 +37,7 @@ func TestStandardFramesFillABufferExactly(t *testing.T) {
 func TestNonstandardFramesAreRefused(t *testing.T) {
 	inv.Covers(t, "INV-W15")
 	plain := compressiontest.MakeRecords(30)
-	for _, f := range compressiontest.ListNonstandard(plain) {
+	for _, f := range append(compressiontest.ListNonstandard(plain), compressiontest.ListIrregular(plain)...) {
 		if _, err := decodeStandard(f.Codec, f.Data, len(plain)); err == nil {
 			t.Errorf("%s counts as standard", f.Name)
 		}
@@ -104,13 +104,13 @@ func TestZstdDistancesAreFollowedAcrossBlocks(t *testing.T) {
 			frame = slices.Concat(frame, []byte{byte(len(block)<<3 | 4), 0, 0}, block)
 		}
 		frame = append(frame, 1, 0, 0) // an empty last block
-		if plain, err := decodeStandard(compression.Zstd, frame, 100); plain == nil || (err == nil) != test.isStandard {
-			t.Errorf("%s: got %q and %v, want records and standard=%t", name, plain, err, test.isStandard)
+		if _, err := decodeStandard(compression.Zstd, frame, 100); (err == nil) != test.isStandard {
+			t.Errorf("%s: got %v, want standard=%t", name, err, test.isStandard)
 		}
 	}
 }
 
-func TestZstdDistanceZeroIsFoundWhereverItsBytesAre(t *testing.T) {
+func TestZstdDistanceZeroIsRefusedButCountsAsOneIfStored(t *testing.T) {
 	inv.Covers(t, "INV-W15")
 	// Two sequences without literals copy 3 bytes each, from the distances 1 and then 0. The tables
 	// of their lengths have one symbol, and the predefined table has their distances.
@@ -118,11 +118,43 @@ func TestZstdDistanceZeroIsFoundWhereverItsBytesAre(t *testing.T) {
 	for size := 1; size <= 16; size++ {
 		frame := append([]byte("\x28\xb5\x2f\xfd\x00\x50"), byte(size<<3), 0, 0)
 		frame = append(append(frame, "abcdefghijklmnop"[:size]...), byte(len(block)<<3|5), 0, 0)
-		plain, err := decodeStandard(compression.Zstd, append(frame, block...), 100)
-		if len(plain) != size+6 || err == nil {
-			t.Errorf("after %d bytes, got %q and %v, want 6 more bytes and a refusal", size, plain, err)
+		frame = append(frame, block...)
+		if _, err := decodeStandard(compression.Zstd, frame, 100); err == nil {
+			t.Errorf("after %d bytes, the frame counts as standard", size)
+		}
+		want := append([]byte("abcdefghijklmnop"[:size]), bytes.Repeat([]byte{byte('a' + size - 1)}, 6)...)
+		if got := make([]byte, len(want)); !compression.DecodeIrregularZstd(got, frame) || !bytes.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
+}
+
+// FuzzIrregularZstd: the decoder of irregular frames agrees with the library, and never panics.
+func FuzzIrregularZstd(f *testing.F) {
+	seeds := compressiontest.ListIrregular(compressiontest.MakeRecords(30))
+	for _, records := range []int{1, 30, 300, 10_000} { // the last has several blocks
+		seeds = append(seeds, compressiontest.ListStandard(compressiontest.MakeRecords(records))...)
+	}
+	for _, seed := range seeds {
+		if seed.Codec == compression.Zstd {
+			f.Add(seed.Data)
+		}
+	}
+	f.Fuzz(func(t *testing.T, frame []byte) {
+		const room = 1 << 20
+		want, err := decodeStandard(compression.Zstd, frame, room)
+		if err != nil {
+			compression.DecodeIrregularZstd(make([]byte, room), frame)
+			return
+		}
+		got := make([]byte, len(want)+1)
+		if compression.DecodeIrregularZstd(got, frame) {
+			t.Errorf("%d bytes fill a longer buffer", len(want))
+		}
+		if got = got[:len(want)]; !compression.DecodeIrregularZstd(got, frame) || !bytes.Equal(got, want) {
+			t.Errorf("got %x, want %x", got, want)
+		}
+	})
 }
 
 // FuzzDecode: a frame that a write accepts gives a read the same bytes, in a buffer without spare

@@ -17,15 +17,15 @@ const maxAccuracy, maxSymbols = 9, 53
 
 // zstdField has the constants of a field: see RFC 8878, sections 3.1.1.3.2.1 and 3.1.1.3.2.2.
 type zstdField struct {
-	maxAccuracy, symbols int
-	predefined           distribution
+	symbols    int
+	predefined distribution
 	// extraBits is the number of bits that complete the value of each symbol.
 	extraBits [maxSymbols]uint8
 }
 
 var zstdFields = [fieldCount]zstdField{
 	literalLength: {
-		maxAccuracy: maxAccuracy, symbols: 36,
+		symbols: 36,
 		predefined: distribution{6, [maxSymbols]int16{
 			4, 3, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 1, 1, 1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3, 2, 1, 1, 1, 1, 1,
 			-1, -1, -1, -1,
@@ -33,14 +33,14 @@ var zstdFields = [fieldCount]zstdField{
 		extraBits: [maxSymbols]uint8{16: 1, 1, 1, 1, 2, 2, 3, 3, 4, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16},
 	},
 	matchDistance: {
-		maxAccuracy: 8, symbols: 32,
+		symbols: 32,
 		predefined: distribution{5, [maxSymbols]int16{
 			1, 1, 1, 1, 1, 1, 2, 2, 2, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, -1, -1, -1, -1, -1,
 		}},
 		// Each symbol is the number of its own extra bits.
 	},
 	matchLength: {
-		maxAccuracy: maxAccuracy, symbols: maxSymbols,
+		symbols: maxSymbols,
 		predefined: distribution{6, [maxSymbols]int16{
 			1, 4, 3, 2, 2, 2, 2, 2, 2, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1,
 			1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, -1, -1, -1, -1, -1, -1, -1,
@@ -49,91 +49,55 @@ var zstdFields = [fieldCount]zstdField{
 	},
 }
 
-// zstdSequences checks the sequences of a frame's blocks, which inherit its tables and distances.
-type zstdSequences struct {
-	tables [fieldCount]fseTable
-	recent [3]uint64 // distances, from the latest
-	// isQuick decodes only the first sequence of each block, and refuses it if it might be invalid.
-	isQuick bool
+// completeValue returns the value of a symbol, above the field's lowest value.
+func (f *zstdField) completeValue(symbol uint8, in *bitStream) uint64 {
+	value := in.read(f.extraBits[symbol])
+	for _, extra := range f.extraBits[:symbol] {
+		value += 1 << extra
+	}
+	return value
 }
 
-// check reports whether the tables of a block are within their limits, and its distances are valid.
-func (z *zstdSequences) check(in *cursor) bool {
-	const predefined, oneSymbol, described = 0, 1, 2 // otherwise, the previous table applies
-	count := in.readNumber(1)
-	switch {
-	case count == 0:
-		return true
+// zstdTables describes the table of each field. A block can inherit tables from the previous one.
+type zstdTables [fieldCount]distribution
+
+// read reads the header of a block's sequences, and returns their number.
+func (t *zstdTables) read(in *cursor) (count uint64, ok bool) {
+	const predefined, oneSymbol, described, inherited = 0, 1, 2, 3
+	const minDescribedBytes = 4
+	switch count = in.readNumber(1); {
 	case count == 255:
 		count = 0x7f00 + in.readNumber(2)
 	case count >= 128:
 		count = (count-128)<<8 + in.readNumber(1)
 	}
+	if count == 0 {
+		return 0, true
+	}
 	modes := in.readNumber(1)
-	for i := range z.tables {
-		switch table, field := &z.tables[i], &zstdFields[i]; modes >> (6 - 2*i) & 3 {
+	for i := range t {
+		switch table, field := &t[i], &zstdFields[i]; modes >> (6 - 2*i) & 3 {
 		case predefined:
-			table.build(&field.predefined, field)
+			*table, ok = field.predefined, true
 		case oneSymbol:
 			symbol := in.readNumber(1)
-			if symbol >= uint64(field.symbols) {
-				return false
+			if ok = symbol < uint64(field.symbols); ok {
+				*table = distribution{}
+				table.probabilities[symbol] = 1
 			}
-			var d distribution
-			d.probabilities[symbol] = 1
-			table.build(&d, field)
 		case described:
-			d, ok := readDistribution(in, field.symbols)
-			if !ok || d.accuracy > field.maxAccuracy {
-				return false
-			}
-			table.build(&d, field)
+			// klauspost/compress before 1.21 needs these bytes, and a symbol other than 0.
+			isLongEnough := len(in.rest) >= minDescribedBytes
+			*table, ok = readDistribution(in, field.symbols)
+			ok = ok && isLongEnough && int(table.probabilities[0]) < 1<<table.accuracy
+		case inherited:
+			ok = *table != distribution{}
+		}
+		if !ok {
+			return 0, false
 		}
 	}
-	return z.hasDistances(openBitStream(in.rest), count)
-}
-
-// hasDistances reports whether no sequence has the distance 0. Go's decoder takes it for 1, and the
-// C library refuses it. It comes from subtracting 1 from the latest distance.
-func (z *zstdSequences) hasDistances(in bitStream, count uint64) bool {
-	const lastRepeat = 3 // up to this value, a sequence refers to a recent distance
-	literals, distances, matches := &z.tables[literalLength], &z.tables[matchDistance], &z.tables[matchLength]
-	l := literals.states[in.read(literals.accuracy)]
-	d := distances.states[in.read(distances.accuracy)]
-	m := matches.states[in.read(matches.accuracy)]
-	first, second, third := z.recent[0], z.recent[1], z.recent[2]
-	for left := count; left > 0; left-- {
-		value := 1<<d.symbol + in.read(d.symbol)
-		index := value
-		if l.symbol == 0 { // without literals, the latest distance would continue the previous match
-			index++
-		}
-		switch {
-		case z.isQuick:
-			return value > lastRepeat || index != 4
-		case value > lastRepeat:
-			first, second, third = value-lastRepeat, first, second
-		case index == 2:
-			first, second = second, first
-		case index == 3:
-			first, second, third = third, first, second
-		case index == 4:
-			first, second, third = first-1, first, second
-		}
-		if first == 0 {
-			return false
-		}
-		in.unread -= int(m.extraBits + l.extraBits)
-		if left == 1 {
-			z.recent = [3]uint64{first, second, third}
-			return in.unread == 0
-		}
-		next := in.read(l.bits + m.bits + d.bits)
-		d, next = distances.follow(d, next)
-		m, next = matches.follow(m, next)
-		l, _ = literals.follow(l, next)
-	}
-	return false // the count 0 was padded
+	return count, true
 }
 
 // distribution describes an FSE table of 1<<accuracy states. The probability of a symbol is the
@@ -156,6 +120,9 @@ func readDistribution(in *cursor, symbols int) (d distribution, ok bool) {
 		return value
 	}
 	d.accuracy = readBits(4) + 5
+	if d.accuracy > maxAccuracy {
+		return d, false
+	}
 	points := 1 << d.accuracy
 	for symbol := 0; points > 0 && symbol < symbols; symbol++ {
 		// The value is from 0 to points+1. The unused codes let the lowest values save a bit.
@@ -183,17 +150,20 @@ type fseTable struct {
 
 // fseState yields a symbol. The next state is base, plus a number of that many bits.
 type fseState struct {
-	base                    uint16
-	bits, symbol, extraBits uint8
+	base         uint16
+	bits, symbol uint8
 }
 
-// follow returns the state after s, which takes the lowest bits of n, and the other bits.
-func (t *fseTable) follow(s fseState, n uint64) (_ fseState, rest uint64) {
-	return t.states[uint64(s.base)+n&(1<<(s.bits&63)-1)], n >> (s.bits & 63)
+// start reads an initial state.
+func (t *fseTable) start(in *bitStream) fseState { return t.states[in.read(t.accuracy)] }
+
+// follow reads the state after s.
+func (t *fseTable) follow(s fseState, in *bitStream) fseState {
+	return t.states[uint64(s.base)+in.read(s.bits)]
 }
 
 // build replaces the table: see RFC 8878, section 4.1.1.
-func (t *fseTable) build(d *distribution, field *zstdField) {
+func (t *fseTable) build(d *distribution) {
 	t.accuracy = uint8(d.accuracy)
 	size := 1 << d.accuracy
 	next, free := d.probabilities, size
@@ -218,7 +188,7 @@ func (t *fseTable) build(d *distribution, field *zstdField) {
 		n := int(next[s.symbol])
 		next[s.symbol]++
 		s.bits = uint8(d.accuracy + 1 - bits.Len(uint(n)))
-		s.base, s.extraBits = uint16(n<<s.bits-size), field.extraBits[s.symbol]
+		s.base = uint16(n<<s.bits - size)
 	}
 }
 
@@ -247,19 +217,4 @@ func (s *bitStream) read(n uint8) uint64 {
 	s.unread -= int(n)
 	at := max(min(s.unread>>3, len(s.data)-wordBytes), 0)
 	return binary.LittleEndian.Uint64(s.data[at:]) >> ((s.unread - 8*at) & 63) & (1<<(n&63) - 1)
-}
-
-// hasRun reports whether b has n equal bytes in a row.
-func hasRun(b []byte, n int) bool {
-	for end := n - 1; end < len(b); {
-		length := 1
-		for length < n && b[end-length] == b[end] {
-			length++
-		}
-		if length == n {
-			return true
-		}
-		end += n - length
-	}
-	return false
 }

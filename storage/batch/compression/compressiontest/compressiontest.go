@@ -92,10 +92,6 @@ func ListNonstandard(plain []byte) []Frame {
 	const lastMatch = "\x05\x00\x00\x00" + "\x1f\x00\x01\x00\xb4" + "\x00\x00\x00\x00"
 	// The block has one literal, a copy of 4 bytes, and a repeat of 195.
 	const repeat = "\x00\x00\x00\x09" + "\xc8\x01" + "\x00\x00" + "\x01\x01" + "\x15\x00\xbb"
-	// The block has one sequence. It copies 3 bytes from the latest distance, which is 1, minus 1.
-	const zeroDistance = "\x00\x01\x54\x00\x01\x00\x03"
-	// The block has 7 literals. The stream of their tree's weights has one of its two states.
-	const truncatedWeights = "\x72\x80\x01\x04\x30\x15\x00\x23\x80\x00"
 	oldXerial := xerial.Encode(nil, plain)
 	clear(oldXerial[8:16])
 	members := slices.Concat(encode(gzip.NewWriter(nil), head), encode(gzip.NewWriter(nil), tail))
@@ -108,6 +104,17 @@ func ListNonstandard(plain []byte) []Frame {
 		{"lz4 with linked blocks", compression.LZ4, append([]byte(linkedHeader), encodeLZ4(plain)[len(lz4Header):]...)},
 		{"lz4 that ends with a match", compression.LZ4, slices.Concat(headLZ4[:len(headLZ4)-4], []byte(lastMatch))},
 		{"zstd with two frames", compression.Zstd, slices.Concat(encodeZstd(head), encodeZstd(tail))},
+	}
+}
+
+// ListIrregular returns frames that a write must not contain, but a stored batch can. plain is as
+// in ListNonstandard.
+func ListIrregular(plain []byte) []Frame {
+	// The block has one sequence. It copies 3 bytes from the latest distance, which is 1, minus 1.
+	const zeroDistance = "\x00\x01\x54\x00\x01\x00\x03"
+	// The block has 7 literals. The stream of their tree's weights has one of its two states.
+	const truncatedWeights = "\x72\x80\x01\x04\x30\x15\x00\x23\x80\x00"
+	return []Frame{
 		{"zstd with a large table", compression.Zstd, MakeZstdWithTable(plain, 9)},
 		{"zstd with the distance 0", compression.Zstd, makeZstd(plain, 3, zeroDistance)},
 		{"zstd with truncated weights", compression.Zstd, makeZstd(plain, 7, truncatedWeights)},
@@ -127,7 +134,8 @@ func MakeZstdWithTable(plain []byte, accuracy uint32) []byte {
 // makeZstd returns a frame in which a compressed block stands for the last zeros of plain.
 func makeZstd(plain []byte, lastZeros int, block string) []byte {
 	const raw, repeated, lastCompressed = 0, 2, 5
-	frame := []byte("\x28\xb5\x2f\xfd\x00\x50")
+	// The header has a window, and the size that a native batch must declare.
+	frame := binary.LittleEndian.AppendUint32([]byte("\x28\xb5\x2f\xfd\x80\x50"), uint32(len(plain)))
 	addBlock := func(kind, size int, data []byte) {
 		frame = slices.Concat(frame, binary.LittleEndian.AppendUint32(nil, uint32(size<<3|kind))[:3], data)
 	}
