@@ -14,6 +14,7 @@ ignore (
 require (
 	cloud.google.com/go/auth v0.24.9
 	cloud.google.com/go/compute/metadata v0.10.0
+	// Version 1 is only for the health service, because grpchealth has no release for version 2.
 	connectrpc.com/connect v1.21.1
 	connectrpc.com/connect/v2 v2.2.0
 	connectrpc.com/cors v0.1.0
@@ -21,6 +22,7 @@ require (
 	connectrpc.com/grpcreflect/v2 v2.0.0
 	github.com/Azure/azure-sdk-for-go/sdk/azcore v1.25.0
 	github.com/Azure/azure-sdk-for-go/sdk/azidentity v1.15.0
+	// Later releases link Arrow, and send a service version that Azurite, the emulator, refuses.
 	github.com/Azure/azure-sdk-for-go/sdk/storage/azblob v1.8.0
 	github.com/HdrHistogram/hdrhistogram-go v1.4.0
 	github.com/anishathalye/porcupine v1.3.1
@@ -31,6 +33,7 @@ require (
 	github.com/aws/smithy-go v1.35.1
 	github.com/bufbuild/protocompile v0.14.1
 	github.com/cespare/xxhash/v2 v2.3.0
+	// dragonboat stores the Raft log with Pebble, and is written for the API of this commit.
 	github.com/cockroachdb/pebble v0.0.0-20221207173255-0f086d933dac
 	github.com/coreos/go-oidc/v3 v3.22.0
 	github.com/dustin/go-humanize v1.1.0

@@ -6,6 +6,7 @@ toolchain go1.27.5
 
 require (
 	github.com/apache/arrow-go/v18 v18.9.0
+	// 0.8.0 requires an untagged commit of a dependency, which not every module proxy serves.
 	github.com/apache/iceberg-go v0.7.0
 	github.com/aws/aws-sdk-go-v2 v1.52.2
 	github.com/google/uuid v1.6.0
