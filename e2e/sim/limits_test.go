@@ -43,7 +43,6 @@ var limitChoices = map[string]string{
 	"fetch.scan-bytes":         "1000 5000",
 	"fetch.max-shares":         "2 3",
 	"fetch.tails-per-round":    "2 3",
-	"router.tails-per-poll":    "2 3",
 	"groups.remembered-ranges": "1 4",
 	"fetch.offsets-per-lookup": "1",
 	"fetch.segments-per-mark":  "1 3",

@@ -106,7 +106,7 @@ func TestEveryJobCanPanicWhileWritesAndReadsContinue(t *testing.T) {
 		"certificate-reload": true, "config-reload": true, "gossip-key-reload": true, "oidc-key-refresh": true,
 	}
 	// These have no loop or task to intercept. The tests of their packages make them panic.
-	ofRequests := []string{"tail-stream", "tail-polling", "follower-read", "kafka-end-lookup", "feed-window"}
+	ofRequests := []string{"tail-stream", "follower-read", "kafka-end-lookup", "feed-window"}
 	for _, job := range documented {
 		if isOff[job] || slices.Contains(ofRequests, job) {
 			continue

@@ -149,8 +149,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
 		Local: b.Service, Followed: b.Service, Store: store, Peers: peers, RequestSeal: deps.RequestSeal,
 		Impaired: func(storage.BrokerID) bool { return c.impaired.Load() }, Damaged: func(storage.SegmentID) {},
-		Near:  func(other storage.BrokerID) bool { return other%2 == b.id%2 }, // two zones
-		Level: func() storage.Level { return storage.CurrentLevel },
+		Near: func(other storage.BrokerID) bool { return other%2 == b.id%2 }, // two zones
 	})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

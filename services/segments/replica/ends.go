@@ -14,6 +14,16 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// maxTailWait is the longest time that a primary holds a Tail or AwaitEnds request.
+const maxTailWait = 20 * time.Second
+
+// knownEnd is what the caller of a long poll has last seen of a segment.
+type knownEnd struct {
+	segment   storage.SegmentID
+	committed storage.End
+	failed    bool
+}
+
 // Tail long-polls for the committed end of a segment.
 func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.TailResponse, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
@@ -25,7 +35,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 			return nil, err
 		}
 	}
-	known := []wire.KnownEnd{{Segment: id, Committed: storage.End(req.GetBeyond())}}
+	known := []knownEnd{{segment: id, committed: storage.End(req.GetBeyond())}}
 	if err := v.awaitChange(ctx, known, req.GetWaitMs(), nil); err != nil {
 		return nil, err
 	}
@@ -40,18 +50,19 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 	return out, nil
 }
 
-// AwaitEnds long-polls for the committed ends of several segments.
+// AwaitEnds long-polls for the committed ends of several segments. Only a broker of 0.8.0 calls it,
+// for a minute after a starting primary has refused its stream of ends.
 func (v *Server) AwaitEnds(ctx context.Context, req *intrav1.AwaitEndsRequest) (*intrav1.EndsResponse, error) {
 	if err := checkEndCount(len(req.GetSegments())); err != nil {
 		return nil, err
 	}
-	known := make([]wire.KnownEnd, len(req.GetSegments()))
+	known := make([]knownEnd, len(req.GetSegments()))
 	for i, k := range req.GetSegments() {
 		id, err := rpc.ParseSegmentKey(k.GetSegment())
 		if err != nil {
 			return nil, err
 		}
-		known[i] = wire.KnownEnd{Segment: id, Committed: storage.End(k.GetCommitted()), Failed: k.GetFailed()}
+		known[i] = knownEnd{segment: id, committed: storage.End(k.GetCommitted()), failed: k.GetFailed()}
 	}
 	replaced, leave := v.waits.enter(req.GetList())
 	defer leave()
@@ -60,7 +71,7 @@ func (v *Server) AwaitEnds(ctx context.Context, req *intrav1.AwaitEndsRequest) (
 	}
 	out := &intrav1.EndsResponse{Ends: make([]*intrav1.SegmentEnd, len(known))}
 	for i, k := range known {
-		end, err := v.s.Committed(k.Segment)
+		end, err := v.s.Committed(k.segment)
 		out.Ends[i] = &intrav1.SegmentEnd{Committed: uint64(end), Error: rpc.PeerError(err)}
 	}
 	return out, nil
@@ -69,7 +80,7 @@ func (v *Server) AwaitEnds(ctx context.Context, req *intrav1.AwaitEndsRequest) (
 // awaitChange returns nil when a segment differs from what is known, the wait is over, or replaced
 // is closed.
 func (v *Server) awaitChange(
-	ctx context.Context, known []wire.KnownEnd, waitMS uint32, replaced <-chan struct{},
+	ctx context.Context, known []knownEnd, waitMS uint32, replaced <-chan struct{},
 ) error {
 	if waitMS == 0 {
 		return nil
@@ -77,9 +88,9 @@ func (v *Server) awaitChange(
 	// The watches come first, so that a commit after a check ends the wait.
 	wake := make(chan struct{}, 1)
 	for _, k := range known {
-		defer v.s.Watch(k.Segment, tasks.Signal(wake))()
+		defer v.s.Watch(k.segment, tasks.Signal(wake))()
 	}
-	wait := time.NewTimer(min(time.Duration(waitMS)*time.Millisecond, wire.MaxTailWait))
+	wait := time.NewTimer(min(time.Duration(waitMS)*time.Millisecond, maxTailWait))
 	defer wait.Stop()
 	for !slices.ContainsFunc(known, v.hasChanged) {
 		select {
@@ -97,12 +108,12 @@ func (v *Server) awaitChange(
 	return nil
 }
 
-func (v *Server) hasChanged(known wire.KnownEnd) bool {
-	end, err := v.s.Committed(known.Segment)
+func (v *Server) hasChanged(known knownEnd) bool {
+	end, err := v.s.Committed(known.segment)
 	if err != nil {
-		return !known.Failed
+		return !known.failed
 	}
-	return known.Failed || end > known.Committed
+	return known.failed || end > known.committed
 }
 
 // waits holds the current AwaitEnds call of each list. A caller that has extended its list could

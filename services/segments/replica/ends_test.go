@@ -5,39 +5,45 @@ import (
 	"testing"
 	"time"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
-	"github.com/malachilog/malachi/services/segments/replica/wire"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/segments/router"
 	"github.com/malachilog/malachi/storage"
 )
 
 // awaitEnds starts a long poll of broker 2 at broker 1.
-func (c *cluster) awaitEnds(known ...wire.KnownEnd) <-chan []wire.End {
+func (c *cluster) awaitEnds(known ...*intrav1.KnownEnd) <-chan []*intrav1.SegmentEnd {
 	c.t.Helper()
-	remote, err := wire.NewRemote(c.brokers[1].deps.Peers, 1)
+	client, err := c.brokers[1].deps.Peers.Client(1)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	result := make(chan []wire.End, 1)
+	req := &intrav1.AwaitEndsRequest{List: 1, Segments: known, WaitMs: uint32(time.Hour.Milliseconds())}
+	result := make(chan []*intrav1.SegmentEnd, 1)
 	go func() {
-		ends, _ := remote.AwaitEnds(c.t.Context(), 1, known, time.Hour) // a failure returns none
-		result <- ends
+		res, _ := intrav1connect.NewReplicaServiceClient(client).AwaitEnds(c.t.Context(), req)
+		result <- res.GetEnds() // a failure returns none
 	}()
 	return result
 }
 
 func TestAwaitEndsReportsTheFirstChange(t *testing.T) {
 	c := newCluster(t, 3, Config{})
-	seg, missing := c.open(2, 1, 2, 3), storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{9}}}
-	ends := <-c.awaitEnds(wire.KnownEnd{Segment: seg.ID}, wire.KnownEnd{Segment: missing})
-	if len(ends) != 2 || ends[0].Err != nil || !errors.Is(ends[1].Err, storage.ErrUnknownSegment) {
+	seg := c.open(2, 1, 2, 3)
+	served := &intrav1.KnownEnd{Segment: rpc.SegmentKey(seg.ID)}
+	missing := rpc.SegmentKey(storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{9}}})
+	ends := <-c.awaitEnds(served, &intrav1.KnownEnd{Segment: missing})
+	if len(ends) != 2 || ends[0].GetError() != nil ||
+		!errors.Is(rpc.FromPeer(1, ends[1].GetError()), storage.ErrUnknownSegment) {
 		t.Fatalf("got %+v, want an end and an unknown segment", ends)
 	}
 
-	polled := c.awaitEnds(wire.KnownEnd{Segment: seg.ID}, wire.KnownEnd{Segment: missing, Failed: true})
+	polled := c.awaitEnds(served, &intrav1.KnownEnd{Segment: missing, Failed: true})
 	c.must(c.brokers[0], seg, "record")
-	if ends = <-polled; len(ends) != 2 || ends[0].Committed != 1 {
+	if ends = <-polled; len(ends) != 2 || ends[0].GetCommitted() != 1 {
 		t.Errorf("got %+v, want the poll to ignore the known failure, and to return end 1", ends)
 	}
 }

@@ -1,7 +1,6 @@
 package router
 
-// This file learns committed ends through one stream from each primary. A primary that refuses the
-// stream, as an earlier version does, is polled instead: see tails.go.
+// This file learns committed ends through one stream from each primary.
 
 import (
 	"bufio"
@@ -15,14 +14,10 @@ import (
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
-	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
-
-// streamRetryInterval is how long new tails are polled after their primary has refused a stream.
-const streamRetryInterval = time.Minute
 
 // endStream holds the tails of one primary. tails.mu guards it.
 type endStream struct {
@@ -93,10 +88,6 @@ func (s *tails) streamLoop(ctx context.Context, e *endStream) {
 		if ctx.Err() != nil || errors.Is(err, errStreamUnused) { // neither says anything about the primary
 			return
 		}
-		if errors.Is(err, rpc.ErrNoUpgrade) {
-			s.replaceWithPolls(e)
-			return
-		}
 		err = fmt.Errorf("broker %s is unreachable: %w: %s", e.primary, storage.ErrUnavailable, err.Error())
 		failed := s.failStream(e, err)
 		if len(failed) == 0 {
@@ -111,18 +102,6 @@ func (s *tails) streamLoop(ctx context.Context, e *endStream) {
 			backoff.Reset()
 		}
 		_ = pause.For(ctx, backoff.Next()) // the next connection reports a shutdown
-	}
-}
-
-// replaceWithPolls moves the tails of a stream that has no connection to long polls.
-func (s *tails) replaceWithPolls(e *endStream) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.streams, e.primary)
-	s.polledUntil[e.primary] = time.Now().Add(streamRetryInterval)
-	for _, t := range e.tails {
-		t.stream, t.due = nil, time.Time{}
-		s.addToList(e.primary, t)
 	}
 }
 
@@ -304,7 +283,7 @@ func (s *tails) findStreamedEnd(id storage.SegmentID) (_ storage.End, ok bool) {
 // findStreamed returns the tail of a segment whose end a stream has, or nil. The caller must hold
 // mu.
 func (s *tails) findStreamed(id storage.SegmentID) *tail {
-	if t := s.bySegment[id]; t != nil && t.stream != nil && t.known {
+	if t := s.bySegment[id]; t != nil && t.known {
 		return t
 	}
 	return nil
@@ -342,7 +321,7 @@ func (s *tails) confirmEnds(ctx context.Context, segments []*metadata.Segment) [
 	ends := make([]storage.End, len(asked))
 	for i, t := range asked {
 		// A failed connection has made the end unknown. If it is known again, it comes from a
-		// later connection or a later poll, which is as good as the marker.
+		// later connection, which is as good as the marker.
 		if !t.known {
 			return nil
 		}
@@ -351,7 +330,7 @@ func (s *tails) confirmEnds(ctx context.Context, segments []*metadata.Segment) [
 	return ends
 }
 
-// connectToPrimary opens a stream of ends. Errors: rpc.ErrNoUpgrade, and network errors.
+// connectToPrimary opens a stream of ends. A broker refuses it while it is starting.
 func (r *Router) connectToPrimary(ctx context.Context, primary storage.BrokerID) (net.Conn, error) {
 	address, isKnown := r.deps.Peers.Address(primary)
 	if !isKnown {

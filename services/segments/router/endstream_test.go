@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -19,9 +20,10 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
-// streamingPrimary serves streams with the real pusher. Its polls are those of remotePrimary.
+// streamingPrimary is the primary of any segment. It serves streams with the real pusher.
 type streamingPrimary struct {
-	*remotePrimary
+	mu          sync.Mutex
+	ends        map[storage.SegmentID]wire.End // 7 by default
 	watchers    map[storage.SegmentID]map[tasks.Waker]bool
 	refusal     error // of every connection
 	connections []net.Conn
@@ -30,9 +32,12 @@ type streamingPrimary struct {
 }
 
 func streamFromPrimary(t *testing.T) (*streamingPrimary, *tails) {
-	polled, s := watchPrimary(t, true)
-	p := &streamingPrimary{remotePrimary: polled, watchers: map[storage.SegmentID]map[tasks.Waker]bool{}}
-	s.streams, s.polledUntil = map[storage.BrokerID]*endStream{}, map[storage.BrokerID]time.Time{}
+	work := tasks.NewGroup()
+	t.Cleanup(work.Stop)
+	p := &streamingPrimary{
+		ends: map[storage.SegmentID]wire.End{}, watchers: map[storage.SegmentID]map[tasks.Waker]bool{},
+	}
+	s := &tails{start: work.Start, bySegment: map[storage.SegmentID]*tail{}, streams: map[storage.BrokerID]*endStream{}}
 	s.reportFailure = func(id storage.SegmentID, _ error) { p.change(func() { p.reported = append(p.reported, id) }) }
 	s.connect = func(ctx context.Context, _ storage.BrokerID) (_ net.Conn, err error) {
 		near, far := net.Pipe()
@@ -43,6 +48,12 @@ func streamFromPrimary(t *testing.T) (*streamingPrimary, *tails) {
 		return near, err
 	}
 	return p, s
+}
+
+func (p *streamingPrimary) change(apply func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	apply()
 }
 
 // mutableConn discards what is written while it is muted.
@@ -112,9 +123,8 @@ func TestSegmentsOfAPrimaryShareOneStream(t *testing.T) {
 		if got := listWoken(woken); !slices.Equal(got, []int{42}) || end != 8 {
 			t.Errorf("the segments %v were woken, and the end is %d; want only 42, and 8", got, end)
 		}
-		if len(p.connections) != 1 || p.asked != 0 || len(p.reported) != 0 {
-			t.Errorf("got %d connections, %d polls and %d failures, want only one connection",
-				len(p.connections), p.asked, len(p.reported))
+		if len(p.connections) != 1 || len(p.reported) != 0 {
+			t.Errorf("got %d connections and %d failures, want only one connection", len(p.connections), len(p.reported))
 		}
 	})
 }
@@ -200,18 +210,16 @@ func TestRefusedSegmentKeepsWakingItsWatchers(t *testing.T) {
 	})
 }
 
-func TestPrimaryThatRefusesTheStreamIsPolled(t *testing.T) {
+func TestStreamThatAStartingPrimaryRefusesIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p, s := streamFromPrimary(t)
 		p.refusal = rpc.ErrNoUpgrade
-		watchSegments(s, 1)
-		synctest.Wait()
 		woken := watchSegments(s, 2)
-		synctest.Wait()
-		p.commit(1, wire.End{Committed: 8})
-		if got := listWoken(woken); !slices.Equal(got, []int{1}) || len(p.connections) != 1 || len(p.reported) > 0 {
-			t.Errorf("%v were woken after %d connections and %d failures; want 1, after one connection",
-				got, len(p.connections), len(p.reported))
+		synctest.Sleep(time.Minute)
+		p.change(func() { p.refusal, p.ends[remoteSegment(1).ID] = nil, wire.End{Committed: 8} })
+		synctest.Sleep(2 * tailPause)
+		if got := listWoken(woken); !slices.Equal(got, []int{1}) {
+			t.Errorf("%v were woken, want 1", got)
 		}
 	})
 }

@@ -293,7 +293,7 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 			Duplicate:  a.GetDuplicate(),
 		}
 		if appended.Duplicate {
-			appended.OriginalRange, _ = rpc.ParseRangeKey(a.GetOriginalRange()) // older versions send none
+			appended.OriginalRange, _ = rpc.ParseRangeKey(a.GetOriginalRange()) // zero if the primary names none
 		}
 		b.done(appended, rpc.FromPeer(f.to, a.GetError()))
 	}

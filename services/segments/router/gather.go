@@ -7,8 +7,6 @@ import (
 	"maps"
 	"slices"
 
-	"connectrpc.com/connect/v2"
-
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/each"
@@ -135,12 +133,6 @@ func (r *Router) askForTails(
 	client, err := r.deps.Peers.Client(primary)
 	if err == nil {
 		res, err = intrav1connect.NewTailServiceClient(client).ReadTails(ctx, req)
-	}
-	if connect.CodeOf(err) == connect.CodeUnimplemented { // an earlier version
-		for i, end := range r.readRemoteEnds(ctx, segments) {
-			use(i, end, nil)
-		}
-		return
 	}
 	if err == nil && len(res.GetTails()) != len(segments) {
 		err = fmt.Errorf("got %d tails for %d segments", len(res.GetTails()), len(segments))

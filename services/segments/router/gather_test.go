@@ -10,7 +10,6 @@ import (
 
 	"connectrpc.com/connect/v2"
 
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -18,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
-	"github.com/malachilog/malachi/storage/timeindex"
 )
 
 // onePrimary has one committed batch in each segment, but no longer serves the first.
@@ -40,17 +38,6 @@ func (p onePrimary) ReadCommitted(
 	return []reader.Batch{{Data: p.data}}, 1, nil
 }
 
-// oldPrimary is onePrimary without the TailService.
-type oldPrimary struct {
-	intrav1connect.UnimplementedReplicaServiceHandler
-}
-
-func (oldPrimary) Ends(context.Context, *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
-	return &intrav1.EndsResponse{Ends: []*intrav1.SegmentEnd{
-		{Error: rpc.PeerError(storage.ErrStaleRoute)}, {Committed: 1}, {Committed: 1},
-	}}, nil
-}
-
 func TestTailsHaveAllEndsAndTheBatchesThatFit(t *testing.T) {
 	var b batch.Builder
 	b.Add(&batch.Record{Value: []byte("value")}, 0)
@@ -63,7 +50,7 @@ func TestTailsHaveAllEndsAndTheBatchesThatFit(t *testing.T) {
 	for name, c := range map[string]struct {
 		lacking, records, cut, want int
 		backlog                     int64
-		inZone, old                 bool
+		inZone                      bool
 	}{
 		"room for all":     {want: 2},
 		"a byte too few":   {lacking: 1, want: 1},
@@ -71,14 +58,9 @@ func TestTailsHaveAllEndsAndTheBatchesThatFit(t *testing.T) {
 		"long tails":       {backlog: 1 << 20},
 		"corrupt batches":  {cut: 1},
 		"follower in zone": {inZone: true},
-		"earlier version":  {old: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			server := httptest.NewServer(rpc.PeerHandler(slog.New(slog.DiscardHandler), 2, func(s *connect.Server) {
-				if c.old {
-					intrav1connect.RegisterReplicaServiceHandler(s, oldPrimary{})
-					return
-				}
 				intrav1connect.RegisterTailServiceHandler(s, TailServer{
 					Local:      onePrimary{data: data[:len(data)-c.cut]},
 					CountBytes: func(storage.SegmentID, storage.Offset) int64 { return c.backlog },
@@ -108,30 +90,5 @@ func TestTailsHaveAllEndsAndTheBatchesThatFit(t *testing.T) {
 				t.Errorf("%d seals were requested for one stale segment and a canceled call", seals)
 			}
 		})
-	}
-}
-
-func (oldPrimary) OffsetAt(context.Context, *intrav1.OffsetAtRequest) (*intrav1.OffsetAtResponse, error) {
-	return &intrav1.OffsetAtResponse{}, nil
-}
-
-type indexedObject struct{ Cold }
-
-func (indexedObject) ReadTimes(context.Context, *metadata.Segment) (timeindex.Marks, error) {
-	return timeindex.Marks{{End: 1}}, nil
-}
-
-func TestTimesComeFromTheObjectIfThePeerIsOlder(t *testing.T) {
-	server := httptest.NewServer(rpc.PeerHandler(slog.New(slog.DiscardHandler), 2, func(s *connect.Server) {
-		intrav1connect.RegisterReplicaServiceHandler(s, oldPrimary{})
-	}))
-	defer server.Close()
-	peers := rpc.NewPeers(func(storage.BrokerID) (string, bool) { return server.Listener.Addr().String(), true }, nil)
-	defer peers.Close()
-	never := func(storage.BrokerID) bool { return false }
-	r := New(Config{Self: 1}, Deps{Peers: peers, Impaired: never, Near: never, Cold: indexedObject{}})
-	seg := &metadata.Segment{State: metadata.SegmentSealed, Replicas: []storage.BrokerID{2}, Object: &metadata.Object{}}
-	if marks, err := r.ReadTimes(t.Context(), seg); len(marks) != 1 {
-		t.Errorf("got %v: %v", marks, err)
 	}
 }

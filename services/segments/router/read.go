@@ -239,11 +239,7 @@ func (r *Router) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeinde
 		}
 		ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 		defer cancel()
-		marks, err := remote.ReadTimes(ctx, seg.ID)
-		if err == nil && len(marks) == 0 && seg.State != metadata.SegmentOpen { // a search would read it all
-			err = fmt.Errorf("broker %s serves no timestamp index: upgrade it: %w", b, storage.ErrUnavailable)
-		}
-		return marks, err
+		return remote.ReadTimes(ctx, seg.ID)
 	}
 	if seg.State == metadata.SegmentOpen {
 		return read(ctx, seg.Primary())
@@ -264,32 +260,4 @@ func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c tasks.Waker)
 // reflects the primary's last response, so it must not answer a request that arrived after that.
 func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
 	return seg.Primary() == r.cfg.Self || r.tails.mayHaveOffset(seg.ID, at)
-}
-
-// pollPrimary long-polls a primary for the committed ends of open segments.
-func (r *Router) pollPrimary(ctx context.Context, p tailPoll) ([]wire.End, error) {
-	remote, err := wire.NewRemote(r.deps.Peers, p.primary)
-	if err != nil {
-		return nil, err
-	}
-	call, cancel := context.WithTimeout(ctx, p.wait+wire.ReadTimeout)
-	defer cancel()
-	var ends []wire.End
-	if p.isShared {
-		ends, err = remote.AwaitEnds(call, p.list, p.known, p.wait)
-	} else {
-		ends = make([]wire.End, 1)
-		ends[0].Committed, err = remote.Tail(call, p.known[0].Segment, p.known[0].Committed, p.wait)
-	}
-	if ctx.Err() != nil { // a shutdown says nothing about the primary
-		return ends, err
-	}
-	for i, known := range p.known {
-		if err != nil {
-			r.reportPrimaryFailure(known.Segment, err)
-		} else {
-			r.reportPrimaryFailure(known.Segment, ends[i].Err)
-		}
-	}
-	return ends, err
 }

@@ -131,12 +131,9 @@ func New(cfg Config, deps Deps) *Router {
 	cfg.ReadBytes = cmp.Or(cfg.ReadBytes, 256<<20)
 	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[forwarderKey]*forwarder{}}
 	r.tails = &tails{
-		poll: r.pollPrimary, start: r.work.Start, supervisor: deps.Supervisor,
-		canShare:  func() bool { return deps.Level() >= storage.LevelSharedTails },
-		bySegment: map[storage.SegmentID]*tail{}, byPrimary: map[storage.BrokerID][]*tailList{},
-
-		connect: r.connectToPrimary, reportFailure: r.reportPrimaryFailure,
-		streams: map[storage.BrokerID]*endStream{}, polledUntil: map[storage.BrokerID]time.Time{},
+		connect: r.connectToPrimary, reportFailure: r.reportPrimaryFailure, start: r.work.Start,
+		supervisor: deps.Supervisor,
+		bySegment:  map[storage.SegmentID]*tail{}, streams: map[storage.BrokerID]*endStream{},
 	}
 	return r
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
-	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -100,8 +99,8 @@ func TestSlowLocalReplicaIsNotOffered(t *testing.T) {
 		replica, never := &emptyReplica{onRead: func() {}}, func(storage.BrokerID) bool { return false }
 		r := InZone{New(Config{Self: 2}, Deps{Local: replica, Store: replica, Near: never, Impaired: never})}
 		defer r.work.Stop()
-		_, r.tails = watchPrimary(t, true)
-		seg := &metadata.Segment{ID: id, State: metadata.SegmentOpen, Replicas: []storage.BrokerID{1, 2}}
+		_, r.tails = streamFromPrimary(t)
+		seg := &metadata.Segment{ID: remoteSegment(1).ID, State: metadata.SegmentOpen, Replicas: []storage.BrokerID{1, 2}}
 		r.Watch(seg, 7, tasks.Signal(make(chan struct{}, 1)))
 		synctest.Wait()
 		_, before := r.FindLocalEnd(seg, 0)
@@ -154,25 +153,19 @@ func TestBackgroundReadsSurvivePanics(t *testing.T) {
 		defer r.work.Stop()
 		r.readFollower(t.Context(), followerRead{broker: 2, committed: 1})
 
-		polls, grown := 0, make(chan struct{}, 1)
-		r.tails.poll = func(context.Context, tailPoll) ([]wire.End, error) {
-			if polls++; polls == 1 {
-				panic("injected")
-			}
-			return []wire.End{{Committed: storage.End(6 + polls)}}, nil
-		}
-		connections := 0
-		r.tails.connect = func(context.Context, storage.BrokerID) (net.Conn, error) {
+		_, r.tails = streamFromPrimary(t)
+		connect, connections := r.tails.connect, 0
+		r.tails.supervisor = supervisor
+		r.tails.connect = func(ctx context.Context, primary storage.BrokerID) (net.Conn, error) {
 			if connections++; connections == 1 {
 				panic("injected")
 			}
-			return nil, rpc.ErrNoUpgrade
+			return connect(ctx, primary)
 		}
-		r.tails.reportFailure = func(storage.SegmentID, error) {}
-		r.tails.canShare = func() bool { return true }
-		r.tails.watchSegment(remoteSegment(1), 7, tasks.Signal(grown))
+		grown := make(chan struct{}, 1)
+		r.tails.watchSegment(remoteSegment(1), 6, tasks.Signal(grown))
 		<-grown
-		if got := supervisor.ListJobs(); len(got) != 3 {
+		if got := supervisor.ListJobs(); len(got) != 2 {
 			t.Errorf("reported: %+v", got)
 		}
 	})

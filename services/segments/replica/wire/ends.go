@@ -1,15 +1,9 @@
 package wire
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"time"
-
-	"connectrpc.com/connect/v2"
-	"golang.org/x/sync/errgroup"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/api/rpc"
@@ -18,9 +12,6 @@ import (
 
 // MaxEnds limits the segments of one Ends request.
 const MaxEnds = 4096
-
-// maxEndCalls limits the concurrent calls to a primary that does not know Ends.
-const maxEndCalls = 16
 
 // End is the committed end of an open segment, or why it is unknown.
 type End struct {
@@ -41,16 +32,10 @@ func (r *Remote) ReadEnds(ctx context.Context, ids []storage.SegmentID) []End {
 	ends := make([]End, 0, len(ids))
 	for chunk := range slices.Chunk(ids, MaxEnds) {
 		got, err := r.callEnds(ctx, chunk)
-		if connect.CodeOf(err) == connect.CodeUnimplemented { // an earlier version
-			got, err = r.readEachEnd(ctx, chunk)
-		} else {
-			err = r.wrapError(ctx, err)
+		if err != nil { // the ends that were read before are kept
+			return append(ends, slices.Repeat([]End{{Err: r.wrapError(ctx, err)}}, len(ids)-len(ends))...)
 		}
-		// The ends that were read before an error are kept. The other segments get the error.
 		ends = append(ends, got...)
-		if err != nil {
-			return append(ends, slices.Repeat([]End{{Err: err}}, len(ids)-len(ends))...)
-		}
 	}
 	return ends
 }
@@ -64,61 +49,15 @@ func (r *Remote) callEnds(ctx context.Context, ids []storage.SegmentID) ([]End, 
 	if err != nil {
 		return nil, err
 	}
-	return r.decodeEnds(res, len(ids))
-}
-
-// KnownEnd is what a broker has last seen of a remote open segment.
-type KnownEnd struct {
-	Segment   storage.SegmentID
-	Committed storage.End
-	Failed    bool
-}
-
-// AwaitEnds returns the ends of segments as soon as one differs from what is known, or after wait.
-// It also ends the wait of the previous call for the same list. The ends have no controls.
-func (r *Remote) AwaitEnds(ctx context.Context, list uint64, known []KnownEnd, wait time.Duration) ([]End, error) {
-	req := &intrav1.AwaitEndsRequest{List: list, WaitMs: uint32(wait.Milliseconds())}
-	for _, k := range known {
-		req.Segments = append(req.Segments, &intrav1.KnownEnd{
-			Segment: rpc.SegmentKey(k.Segment), Committed: uint64(k.Committed), Failed: k.Failed,
-		})
+	if len(res.GetEnds()) != len(ids) {
+		return nil, fmt.Errorf("got %d ends for %d segments", len(res.GetEnds()), len(ids))
 	}
-	res, err := r.client.AwaitEnds(ctx, req)
-	if err != nil {
-		return nil, r.wrapError(ctx, err)
-	}
-	return r.decodeEnds(res, len(known))
-}
-
-func (r *Remote) decodeEnds(res *intrav1.EndsResponse, segments int) ([]End, error) {
-	if len(res.GetEnds()) != segments {
-		return nil, fmt.Errorf("got %d ends for %d segments", len(res.GetEnds()), segments)
-	}
-	ends := make([]End, segments)
+	ends := make([]End, len(ids))
 	for i, e := range res.GetEnds() {
 		ends[i] = End{
 			Committed: storage.End(e.GetCommitted()), Controls: toOffsets(e.GetControls()), Unused: e.GetUnused(),
 			Err: rpc.FromPeer(r.broker, e.GetError()),
 		}
-	}
-	return ends, nil
-}
-
-// readEachEnd makes a call for each segment, until the primary does not respond to one.
-func (r *Remote) readEachEnd(ctx context.Context, ids []storage.SegmentID) ([]End, error) {
-	ends := make([]End, len(ids))
-	calls, failed := errgroup.WithContext(ctx)
-	calls.SetLimit(maxEndCalls)
-	for i := 0; i < len(ids) && failed.Err() == nil; i++ {
-		calls.Go(func() error {
-			if ends[i] = r.ReadEnd(ctx, ids[i], false); errors.Is(ends[i].Err, storage.ErrUnavailable) {
-				return ends[i].Err
-			}
-			return nil
-		})
-	}
-	if err := cmp.Or(calls.Wait(), ctx.Err()); err != nil {
-		return nil, err
 	}
 	return ends, nil
 }

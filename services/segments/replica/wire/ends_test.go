@@ -13,54 +13,39 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// oldPrimary knows only Tail. A segment ends at its sequence number, and the first is not served.
-type oldPrimary struct {
+// countingPrimary serves each segment but the first. A segment ends at its sequence number.
+type countingPrimary struct {
 	intrav1connect.UnimplementedReplicaServiceHandler
 	calls atomic.Int32
 }
 
-func (p *oldPrimary) Tail(_ context.Context, req *intrav1.TailRequest) (*intrav1.TailResponse, error) {
-	p.calls.Add(1)
-	if seq := uint64(req.GetSegment().GetSeq()); seq > 0 {
-		return &intrav1.TailResponse{Committed: seq, Controls: []uint64{seq - 1}}, nil
-	}
-	return nil, storage.ErrStaleRoute
-}
-
-type newPrimary struct{ *oldPrimary }
-
-func (p newPrimary) Ends(ctx context.Context, req *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
+func (p *countingPrimary) Ends(_ context.Context, req *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
 	p.calls.Add(1)
 	out := &intrav1.EndsResponse{}
 	for _, key := range req.GetSegments() {
-		res, err := new(oldPrimary).Tail(ctx, &intrav1.TailRequest{Segment: key})
-		out.Ends = append(out.Ends,
-			&intrav1.SegmentEnd{Committed: res.GetCommitted(), Controls: res.GetControls(), Error: rpc.PeerError(err)})
+		end := &intrav1.SegmentEnd{Error: rpc.PeerError(storage.ErrStaleRoute)}
+		if seq := uint64(key.GetSeq()); seq > 0 {
+			end = &intrav1.SegmentEnd{Committed: seq, Controls: []uint64{seq - 1}}
+		}
+		out.Ends = append(out.Ends, end)
 	}
 	return out, nil
 }
 
-func TestEndsShareCallsIfThePrimaryKnowsHow(t *testing.T) {
-	old, current := &oldPrimary{}, &oldPrimary{}
-	for _, c := range []struct {
-		handler         intrav1connect.ReplicaServiceHandler
-		segments, calls int
-		counted         *atomic.Int32
-	}{{old, 3, 3, &old.calls}, {newPrimary{current}, MaxEnds + 1, 2, &current.calls}} {
-		ids := make([]storage.SegmentID, c.segments)
-		for i := range ids {
-			ids[i].Seq = uint32(i)
-		}
-		r, _ := NewRemote(servePeer(t, c.handler), 1)
-		ends := r.ReadEnds(t.Context(), ids)
-		if len(ends) != len(ids) || int(c.counted.Load()) != c.calls || !errors.Is(ends[0].Err, storage.ErrStaleRoute) {
-			t.Fatalf("%d ends after %d calls, and the first is %+v", len(ends), c.counted.Load(), ends[0])
-		}
-		for i, end := range ends[1:] {
-			controls := []storage.Offset{storage.Offset(i)}
-			if end.Err != nil || end.Committed != storage.End(i+1) || !slices.Equal(end.Controls, controls) {
-				t.Fatalf("segment %d: %+v", i+1, end)
-			}
+func TestEndsShareCalls(t *testing.T) {
+	primary, ids := &countingPrimary{}, make([]storage.SegmentID, MaxEnds+1)
+	for i := range ids {
+		ids[i].Seq = uint32(i)
+	}
+	r, _ := NewRemote(servePeer(t, primary), 1)
+	ends := r.ReadEnds(t.Context(), ids)
+	if len(ends) != len(ids) || primary.calls.Load() != 2 || !errors.Is(ends[0].Err, storage.ErrStaleRoute) {
+		t.Fatalf("%d ends after %d calls, and the first is %+v", len(ends), primary.calls.Load(), ends[0])
+	}
+	for i, end := range ends[1:] {
+		controls := []storage.Offset{storage.Offset(i)}
+		if end.Err != nil || end.Committed != storage.End(i+1) || !slices.Equal(end.Controls, controls) {
+			t.Fatalf("segment %d: %+v", i+1, end)
 		}
 	}
 }

@@ -33,8 +33,8 @@ const (
 type Shipped func([]*intrav1.SegmentAnswer, error)
 
 // Link pipelines requests to one follower: on a stream, or in numbered unary calls while there is
-// none, so that earlier versions, proxies and failed dials do not stop replication. A request that
-// overtakes another at the switch is refused as a gap and resent. Its goroutines belong to Work.
+// none, so that proxies and failed dials do not stop replication. A request that overtakes another
+// at the switch is refused as a gap and resent. Its goroutines belong to Work.
 type Link struct {
 	Peers  *rpc.Peers
 	Work   *tasks.Group

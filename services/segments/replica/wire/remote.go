@@ -23,8 +23,6 @@ import (
 const (
 	// ReadTimeout bounds one read from another broker.
 	ReadTimeout = 5 * time.Second
-	// MaxTailWait is the longest time that a primary holds a Tail or AwaitEnds request.
-	MaxTailWait = 20 * time.Second
 )
 
 // Open is the coordinator's request to open a replica.
@@ -179,23 +177,13 @@ func sumBytes(batches [][]byte) (n int) {
 	return n
 }
 
-// Tail returns the committed end of a segment as soon as it is past beyond, or after wait.
-func (r *Remote) Tail(
-	ctx context.Context, id storage.SegmentID, beyond storage.End, wait time.Duration,
-) (storage.End, error) {
-	res, err := r.client.Tail(ctx, &intrav1.TailRequest{
-		Segment: rpc.SegmentKey(id), Beyond: uint64(beyond), WaitMs: uint32(wait.Milliseconds()),
-	})
-	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
-}
-
 // OffsetAt calls replica.Service.OffsetAt.
 func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), Time: int64(at)})
 	return storage.Offset(res.GetOffset()), r.wrapError(ctx, err)
 }
 
-// ReadTimes calls replica.Service.ReadTimes. A broker before 0.6.0 returns no marks.
+// ReadTimes calls replica.Service.ReadTimes.
 func (r *Remote) ReadTimes(ctx context.Context, id storage.SegmentID) (timeindex.Marks, error) {
 	res, err := r.client.OffsetAt(ctx, &intrav1.OffsetAtRequest{Segment: rpc.SegmentKey(id), WantTimes: true})
 	return timeindex.FromProto(res.GetTimes()), r.wrapError(ctx, err)
