@@ -85,7 +85,7 @@ func (b *Broker) isImpaired(id storage.BrokerID) bool {
 }
 
 // countSegmentsBehind counts the open segments served here that are under-replicated only because a
-// follower is behind. The others are counted from the metadata.
+// follower is behind. The others are counted from the metadata and the brokers' reports.
 func (b *Broker) countSegmentsBehind() (n int) {
 	cp := b.backEdges.controlPlane.Get()
 	var offline []storage.BrokerID
@@ -98,14 +98,14 @@ func (b *Broker) countSegmentsBehind() (n int) {
 	if len(behind) == 0 {
 		return 0
 	}
-	brokers := placement.ByID(b.listPlacementBrokers())
+	brokers := placement.ByID(b.backEdges.space.Get().AddReports(b.listPlacementBrokers()))
 	for id := range behind {
 		t, ok := cp.CachedTopicByUID(id.Range.Topic)
 		if !ok {
 			continue
 		}
 		if seg := t.Segment(id); seg != nil && seg.State == metadata.SegmentOpen {
-			available, _ := placement.CountAvailable(seg.Replicas, brokers)
+			available, _ := placement.CountAvailable(placement.OmitIncomplete(id, seg.Replicas, brokers), brokers)
 			if policy, _ := cp.CachedPolicyOf(t); available >= policy.ReplicationFactor {
 				n++
 			}

@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
+	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
 )
@@ -59,6 +60,57 @@ func (s *Store) VerifyReplica(id storage.SegmentID, want Recorded, pace func(n i
 				h.ID, t.End,
 				uint64(t.Digest), id, want.End, uint64(want.Digest)),
 		}
+	}
+	return nil
+}
+
+// VerifyOpen compares the file of an open replica with what was written to it. It changes nothing,
+// and ignores a replica that is empty, not open, not verified since a restart, or known to be
+// damaged. pace is as in VerifyReplica. Errors: *layout.FileDamage (corrupt, truncated or missing),
+// pace's error, or a failed read.
+func (s *Store) VerifyOpen(id storage.SegmentID, pace func(n int) error) error {
+	r := s.lookup(id)
+	if r == nil {
+		return nil
+	}
+	want, isOpen := r.readOpenSummary()
+	if !isOpen || !want.End.Holds(want.Base) {
+		return nil
+	}
+	err := s.verifyWritten(r, want, pace)
+	// The written part of an open replica never changes, but a seal can have truncated it by now.
+	if _, isOpen = r.readOpenSummary(); !isOpen {
+		return nil
+	}
+	return err
+}
+
+func (r *replica) readOpenSummary() (_ segment.Summary, isOpen bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.summary, r.m.State() == replication.StateOpen && !r.m.Unverified() && r.m.Damaged() == nil
+}
+
+func (s *Store) verifyWritten(r *replica, want segment.Summary, pace func(n int) error) error {
+	f, err := s.fs.Open(r.name) // by its name, because the replica's own handle survives a removal
+	if vfs.IsNotExist(err) {
+		return &layout.FileDamage{Path: r.name, Reason: errors.New("the file is missing")}
+	}
+	if err != nil {
+		return fmt.Errorf("verify replica of %s: %w", r.id, err)
+	}
+	defer func() { _ = f.Close() }() // opened for reading only
+	h, raw, err := segment.ReadHeader(f)
+	if err != nil {
+		return layout.AsFileDamage(r.name, err)
+	}
+	got := segment.NewSummary(h, len(raw))
+	err = segment.Scan(f, &got, want.Pos, func(_ *batch.Header, raw []byte) error { return pace(len(raw)) })
+	if err != nil {
+		return layout.AsFileDamage(r.name, err)
+	}
+	if h.ID != r.id || got.Digest != want.Digest {
+		return &layout.FileDamage{Path: r.name, Reason: errors.New("the file has other batches than were written")}
 	}
 	return nil
 }

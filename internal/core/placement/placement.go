@@ -388,7 +388,7 @@ func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker)
 	return available, writable
 }
 
-// OmitIncomplete returns the replica set of a sealed segment without the brokers that report their
+// OmitIncomplete returns the replica set of a segment without the brokers that report their
 // replica as incomplete. The result may share its memory with set.
 func OmitIncomplete(
 	id storage.SegmentID, set []storage.BrokerID, brokers map[storage.BrokerID]Broker,

@@ -68,8 +68,8 @@ type Report struct {
 	Unwritable bool
 	// Filling is the result of its Ledger.ListFilling.
 	Filling []storage.TopicUID
-	// Incomplete holds the sealed segments whose replicas it has no room to complete, and cannot
-	// give up yet: see Withdrawal. The map is never modified.
+	// Incomplete holds the segments whose replicas are damaged, or which it has no room to complete
+	// and cannot give up yet: see Withdrawal. The map is never modified.
 	Incomplete map[storage.SegmentID]bool
 }
 

@@ -127,7 +127,7 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 		if seg := r.Open; seg != nil {
 			// A seal needs one member of every possible write quorum.
 			c.goal, c.needed = p.Goal(), seg.N()-int(seg.Quorum)+1
-			c = c.with(seg.Replicas)
+			c = c.with(placement.OmitIncomplete(seg.ID, seg.Replicas, s.brokers))
 		}
 		s.count(c, Counts{Open: 1})
 	}

@@ -599,6 +599,9 @@ func (w *Cluster) TakeChanged() []storage.SegmentID { return slices.Clone(w.Live
 // IsLive reports whether LiveSegments has id.
 func (w *Cluster) IsLive(id storage.SegmentID) bool { return slices.Contains(w.LiveSegments, id) }
 
+// VerifyOpen fakes the store method.
+func (w *Cluster) VerifyOpen(storage.SegmentID, func(int) error) error { return nil }
+
 // StayFullWithout fakes the store method.
 func (w *Cluster) StayFullWithout(storage.SegmentID) {}
 

@@ -552,7 +552,8 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 			if r.Open == nil {
 				continue
 			}
-			available, _ := placement.CountAvailable(r.Open.Replicas, brokers)
+			available, _ := placement.CountAvailable(
+				placement.OmitIncomplete(r.Open.ID, r.Open.Replicas, brokers), brokers)
 			if policy, err := s.deps.Coordinator.NextPolicy(r); err == nil && available < policy.ReplicationFactor {
 				sum.Open++
 			}

@@ -141,8 +141,20 @@ func New(cfg Config, deps Deps) *Service {
 		RequestSeal:  deps.Coordinator.RequestSeal,
 		Withdraw:     s.withdrawReplica,
 		Logger:       deps.Logger,
+
+		CanSealWithoutSelf: s.canSealWithoutSelf,
 	})
 	return s
+}
+
+// canSealWithoutSelf reports whether the other usable replicas of an open segment include one
+// member of every possible write quorum.
+func (s *Service) canSealWithoutSelf(seg *metadata.Segment) bool {
+	brokers := s.brokersByID()
+	others := placement.Select(seg.Replicas, brokers, func(b placement.Broker) bool {
+		return b.ID != s.cfg.Self && b.Available() && !b.Incomplete[seg.ID]
+	})
+	return len(others) > seg.N()-int(seg.Quorum)
 }
 
 // Run repairs segments until ctx is done.

@@ -46,6 +46,7 @@ func (u *Upkeep) FinishLoop(ctx context.Context) {
 			return
 		case <-tick.C:
 			u.reviewGivenUp()
+			u.replaceUnusable()
 			ids = u.selectLive(slices.AppendSeq(u.deps.Store.TakeChanged(), maps.Keys(unfinished)))
 			clear(unfinished)
 		case <-w.C():
@@ -147,7 +148,10 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 	case seg.State == metadata.SegmentSealed &&
 		(errors.Is(err, storage.ErrDamaged) || errors.Is(err, storage.ErrCorrupt)):
 		u.deps.Logger.WarnContext(ctx, "local replica is damaged; repairing it", "segment", id.String(), "error", err)
+		u.unusable.add(id, true)
 		u.Damaged(id)
+	case seg.State == metadata.SegmentOpen && !errors.Is(err, storage.ErrStorageFailed):
+		u.markUnusable(ctx, id, true, err) // its file is damaged, or cannot be read
 	default:
 		u.deps.Logger.ErrorContext(ctx, "failed to finalize the replica", "segment", id.String(), "error", err)
 	}

@@ -376,6 +376,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 		return false
 	}
 	u.incomplete.remove(seg.ID)
+	u.unusable.remove(seg.ID)
 	if !isIncoming {
 		return true
 	}
@@ -424,11 +425,16 @@ func (u *Upkeep) scrubLoop(ctx context.Context) {
 	}
 }
 
-func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
-	err := u.deps.Healer.CheckCopy(seg, func(n int) error {
+// paceScrub returns a function that waits until the scrubber may have read n more bytes.
+func paceScrub(ctx context.Context) func(n int) error {
+	return func(n int) error {
 		_ = pause.For(ctx, time.Duration(n)*time.Second/scrubRate)
 		return ctx.Err()
-	})
+	}
+}
+
+func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
+	err := u.deps.Healer.CheckCopy(seg, paceScrub(ctx))
 	switch {
 	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment):
 	case errors.Is(err, storage.ErrCorrupt):

@@ -43,8 +43,8 @@ func (u *Upkeep) withdraw(ctx context.Context, t *metadata.Topic, seg *metadata.
 	return err
 }
 
-// ListIncomplete returns the sealed segments that still list this broker, although it has no room
-// to complete its replica. All brokers count those copies as missing (INV-N2).
+// ListIncomplete returns the segments that list this broker, although its replica is unusable, or
+// it has no room to complete it. All brokers count those copies as missing (INV-N2).
 func (u *Upkeep) ListIncomplete() map[storage.SegmentID]bool {
 	u.incomplete.mu.Lock()
 	defer u.incomplete.mu.Unlock()
@@ -52,7 +52,13 @@ func (u *Upkeep) ListIncomplete() map[storage.SegmentID]bool {
 		seg := u.findRetained(id)
 		return seg == nil || !slices.Contains(seg.Replicas, u.deps.Self)
 	})
-	return maps.Clone(u.incomplete.ids)
+	ids := maps.Clone(u.incomplete.ids)
+	for id := range u.unusable.list() {
+		if len(ids) < maxIncomplete {
+			ids[id] = true
+		}
+	}
+	return ids
 }
 
 // findRetained returns a segment from the cache, or nil if it is expired, discarded or folded.

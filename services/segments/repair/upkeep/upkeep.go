@@ -3,6 +3,7 @@
 //
 //   - finish.go finalizes the replicas of sealed segments and drops those of abandoned ones.
 //   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
+//   - unusable.go replaces the open segments whose local replica is damaged.
 //
 // If the disk has no room for a replica, both withdraw the broker from the replica set. While that
 // is unsafe, incomplete.go reports the replica.
@@ -75,6 +76,8 @@ type Store interface {
 	// TakeChanged returns the replicas that were opened or fenced since the last call.
 	TakeChanged() []storage.SegmentID
 	IsLive(storage.SegmentID) bool
+	// VerifyOpen reads an open replica, and returns storage.ErrCorrupt if its file is damaged.
+	VerifyOpen(id storage.SegmentID, pace func(n int) error) error
 	// StayFullWithout keeps the deletion of a live replica from ending the state of a full disk.
 	StayFullWithout(storage.SegmentID)
 	// ForgetRefusals undoes StayFullWithout.
@@ -108,6 +111,8 @@ type Deps struct {
 	RequestSeal  func(storage.SegmentID, replication.Reason)
 	Pacer        *pacing.Pacer
 	Logger       *slog.Logger
+	// CanSealWithoutSelf reports whether enough other replicas of an open segment are usable.
+	CanSealWithoutSelf func(*metadata.Segment) bool
 	// Withdraw removes this broker from a segment for which it has no room, if that is safe. The
 	// local replica has no records from held on.
 	Withdraw func(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, held storage.End) error
@@ -118,6 +123,7 @@ type Upkeep struct {
 	deps       Deps
 	suspects   suspects
 	incomplete incomplete
+	unusable   unusable
 	settled    atomic.Bool
 	catchUps   chan struct{} // see maxCatchUps
 	withdrawal chan struct{} // see catchUpOrWithdraw
@@ -134,6 +140,7 @@ func New(deps Deps) *Upkeep {
 		deps:       deps,
 		suspects:   suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)},
 		incomplete: incomplete{ids: map[storage.SegmentID]bool{}},
+		unusable:   unusable{refusesFence: map[storage.SegmentID]bool{}},
 		catchUps:   make(chan struct{}, maxCatchUps),
 		withdrawal: make(chan struct{}, 1),
 	}
@@ -145,6 +152,7 @@ func (u *Upkeep) Run(ctx context.Context) error {
 	loops.Start(ctx, "replica-sealing", u.FinishLoop)
 	loops.Start(ctx, "replica-repair", u.healLoop)
 	loops.Start(ctx, "replica-scrub", u.scrubLoop)
+	loops.Start(ctx, "replica-scrub", u.scrubOpenLoop)
 	loops.Wait()
 	return nil
 }

@@ -160,7 +160,7 @@ type DiskSpace struct {
 	// The UIDs of the topics that the broker refuses, because they fill a disk while their uploads are
 	// stalled.
 	FillingTopics [][]byte `protobuf:"bytes,5,rep,name=filling_topics,json=fillingTopics,proto3" json:"filling_topics,omitempty"`
-	// The IDs of sealed segments whose replicas the broker has no room to complete, and must keep.
+	// The IDs of segments whose replicas are damaged, or which the broker has no room to complete.
 	IncompleteSegments []string `protobuf:"bytes,6,rep,name=incomplete_segments,json=incompleteSegments,proto3" json:"incomplete_segments,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
