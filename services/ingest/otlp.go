@@ -67,7 +67,7 @@ func (s *service) serveLogs(w http.ResponseWriter, r *http.Request, read func() 
 		if request, err = transcodeJSON(r.Context(), decoded.Text); err != nil {
 			return err
 		}
-		request.checkCharset = decoded.Check
+		request.checkCharset = decoded.CheckTranscoded
 	}
 	res, err := s.export(r.Context(), r.Header.Get(rpc.TopicHeader), request)
 	if err == nil {

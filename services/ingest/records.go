@@ -45,7 +45,8 @@ func mediaType(r *http.Request) string {
 	return strings.ToLower(strings.TrimSpace(name))
 }
 
-// decodeCharset converts a body from the charset of its Content-Type to UTF-8.
+// decodeCharset converts a body to UTF-8, by its byte order mark or the charset of its
+// Content-Type.
 func decodeCharset(r *http.Request, body []byte) (textinput.Decoded, error) {
 	_, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // malformed parameters declare nothing
 	return textinput.Decode(body, params["charset"], func(size int) error {
@@ -220,24 +221,21 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 		return err
 	}
 	decoded, err := decodeCharset(r, body)
-	if err == nil {
-		err = reserve(r.Context(), admission.From(r.Context()), textinput.NormalizeMemory(decoded.Text))
-	}
 	if err != nil {
 		return err
 	}
 	var unreadable, skipped rejections
-	text, onError, line := decoded.Text, lineHandler(stopAtLine), 0
+	var skipFirstLine func(error)
+	onError := lineHandler(stopAtLine)
 	if opts.skip {
 		onError = skipped.skipLine
-		text, line, err = decoded.NormalizeSkipping(func(err error) {
+		skipFirstLine = func(err error) {
 			_ = unreadable.skipLine(func() int { return 1 }, err) // it skips every error of a line
-		})
-	} else {
-		text, line, err = textinput.Normalize(text)
+		}
 	}
+	text, err := decoded.Normalize(skipFirstLine)
 	if err != nil {
-		return wrapLineError(line, err)
+		return wrapLineError(1, err)
 	}
 	form, warning, err := opts.chooseFormat(form, text)
 	if err != nil {

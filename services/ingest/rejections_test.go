@@ -175,12 +175,10 @@ func TestEncodingsAndCharsets(t *testing.T) {
 		{"utf-8", "deflate", compressDeflate(t, "café", false)},
 		{"ISO-8859-1", "", "caf\xe9"},
 		{"ISO-8859-1", "", "\ufeffcafé"},
-		{"ISO-8859-1", "", "café"},
 		{"latin-1", "", "caf\xe9"},
-		{"utf-16", "", "café"},
+		{"us-ascii", "", "café"},
 		{"utf_8", "", "café"},
-		{"cp437", "", "café"},
-		{"ISO-2022-JP", "", "café"},
+		{"ISO-8859-1", "", "\xff\xfec\x00a\x00f\x00\xe9\x00"},
 		{`"UTF-16BE"`, "", "\x00c\x00a\x00f\x00\xe9"},
 	} {
 		res := post(t, p.url, "text/plain; charset="+c.charset, c.body, "Content-Encoding", c.encoding)
@@ -208,7 +206,11 @@ func TestUndecodableBytesCostOnlyTheirRecord(t *testing.T) {
 		{"cp437", "a\ncaf\x82", "a", true},
 		{"utf-16le", "a\x00\xfd\xff", "a\ufffd", false},
 		{"ISO-2022-JP", "\x1b$B$\"\x1b(B", "あ", false},
-		{"ISO-8859-1", "é\x00", "é\x00", false},
+		{"ISO-8859-1", "\xe9\x00", "é\x00", false},
+		{"ISO-8859-1", "\xe9\né", "é", true},
+		{"windows-1251", "\xe4\xe0\nда", "да", true},
+		{"utf-8", "\ufffd\n\xe9", "\ufffd", true},
+		{"gbk", "\xcf\xb5\xcd\xb3 ok", "系统 ok", false}, // it is valid UTF-8 too
 	} {
 		res := post(t, p.url+"?on_error=skip", "text/plain; charset="+c.charset, c.body)
 		if got := p.readNew(t); !slices.Equal(got, []string{c.want}) ||

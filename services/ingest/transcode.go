@@ -45,7 +45,7 @@ type logRequest struct {
 	// firstError is the reason for the first of them.
 	undecodable []bool
 	firstError  error
-	// checkCharset, if not nil, rejects a record with bytes that were not converted to UTF-8.
+	// checkCharset, if not nil, rejects a record that contradicts its declared charset.
 	checkCharset func(record []byte) error
 }
 

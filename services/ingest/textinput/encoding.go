@@ -1,13 +1,14 @@
 package textinput
 
 import (
-	"bufio"
 	"bytes"
-	"encoding/binary"
-	"slices"
-	"unicode/utf16"
+	"regexp"
+	"strings"
 	"unicode/utf8"
 
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/encoding/unicode/utf32"
 	"golang.org/x/text/transform"
 )
 
@@ -20,108 +21,106 @@ type EncodingError struct{ error }
 // Unwrap returns the cause.
 func (e EncodingError) Unwrap() error { return e.error }
 
-// detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a
-// second byte only if the first matches, so that interactive input does not block.
-func (l *Lines) detectUTF16() {
-	if first, _ := l.r.Peek(1); len(first) == 0 || (first[0] != 0xff && first[0] != 0xfe) {
-		return
+const maxMarkBytes = 4
+
+var errDamaged = invalid("it is not valid in the encoding of the byte order mark: the file is truncated or corrupt")
+
+// findMark returns the encoding of text that starts with the byte order mark of UTF-16 or UTF-32,
+// or nil. The mark becomes that of UTF-8, which is removed from each line.
+func findMark(text []byte) encoding.Encoding {
+	switch {
+	case bytes.HasPrefix(text, []byte("\xff\xfe\x00\x00")):
+		return utf32.UTF32(utf32.LittleEndian, utf32.IgnoreBOM)
+	case bytes.HasPrefix(text, []byte("\x00\x00\xfe\xff")):
+		return utf32.UTF32(utf32.BigEndian, utf32.IgnoreBOM)
+	case bytes.HasPrefix(text, []byte("\xff\xfe")):
+		return unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM)
+	case bytes.HasPrefix(text, []byte("\xfe\xff")):
+		return unicode.UTF16(unicode.BigEndian, unicode.IgnoreBOM)
 	}
-	mark, _ := l.r.Peek(2)
-	var order binary.ByteOrder
-	switch string(mark) {
-	case "\xff\xfe":
-		order = binary.LittleEndian
-	case "\xfe\xff":
-		order = binary.BigEndian
-	default:
-		return
-	}
-	_, _ = l.r.Discard(len(mark)) // it is in the buffer
-	l.r, l.wide = bufio.NewReaderSize(transform.NewReader(l.r, utf16Decoder{order: order}), lineBuffer), true
+	return nil
 }
 
-// utf16Decoder converts UTF-16 to UTF-8. An incomplete character becomes the invalid byte 0xff, so
-// that the line can be rejected; the usual U+FFFD could be legitimate content.
-type utf16Decoder struct {
-	transform.NopResetter
-	order binary.ByteOrder
+// strictDecoder converts text to UTF-8, but turns an invalid sequence into invalid UTF-8. The
+// library turns it into U+FFFD, which could also be content.
+type strictDecoder struct {
+	transform.Transformer
+	replacement []byte // U+FFFD in the source's encoding, or nil if that lacks it
+}
+
+func newStrictDecoder(from encoding.Encoding) strictDecoder {
+	replacement, _ := from.NewEncoder().Bytes([]byte("\ufffd"))
+	return strictDecoder{from.NewDecoder(), replacement}
 }
 
 // Transform implements transform.Transformer.
-func (w utf16Decoder) Transform(dst, src []byte, atEnd bool) (written, read int, err error) {
-	for read < len(src) {
-		r, size := w.decodeRune(src[read:])
-		switch {
-		case r < 0 && len(src)-read < 4 && !atEnd:
-			return written, read, transform.ErrShortSrc
-		case len(dst)-written < utf8.UTFMax:
-			return written, read, transform.ErrShortDst
-		case r < 0:
-			dst[written] = 0xff
-			written++
-		default:
-			written += utf8.EncodeRune(dst[written:], r)
-		}
-		read += size
+func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (written, read int, err error) {
+	written, read, err = d.Transformer.Transform(dst, src, atEOF)
+	out, content := dst[:written], 0
+	if len(d.replacement) > 0 {
+		content = bytes.Count(src[:read], d.replacement)
 	}
-	return written, read, nil
+	if bytes.Count(out, []byte("\ufffd")) > content {
+		copy(out, bytes.ReplaceAll(out, []byte("\ufffd"), []byte("\xff\xff\xff")))
+	}
+	return written, read, err
 }
 
-// decodeRune returns the first character of b and its size, or -1 if it is incomplete.
-func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
-	if len(b) < 2 {
-		return -1, len(b)
+// wideASCII matches an ASCII character with the NUL bytes that UTF-16 or UTF-32 adds to it.
+var wideASCII = regexp.MustCompile(`[\t\r -~]\x00(?:\x00\x00)?`)
+
+// checkNotWide refuses input that starts like UTF-16 or UTF-32 without a byte order mark. Nothing
+// says how to convert it, and a split at each LF byte would garble it. Other text with NUL bytes
+// passes.
+func checkNotWide(head []byte) error {
+	const sampleBytes, minCharacters, minTextBytes = 1024, 2, 8
+	head = head[:min(len(head), sampleBytes)]
+	if bytes.IndexByte(head, 0) < 0 {
+		return nil
 	}
-	if r = rune(w.order.Uint16(b)); !utf16.IsSurrogate(r) {
-		return r, 2
+	// Most of a first line in a Latin script consists of such characters.
+	line, _, _ := bytes.Cut(head, []byte("\n"))
+	matches, covered := wideASCII.FindAllIndex(line, -1), 0
+	for _, m := range matches {
+		covered += m[1] - m[0]
 	}
-	if len(b) >= 4 {
-		if r = utf16.DecodeRune(r, rune(w.order.Uint16(b[2:]))); r != utf8.RuneError {
-			return r, 4
+	if len(matches) >= minCharacters && 3*covered > 2*len(line) {
+		return refuseWide(matches[0][0], matches[0][1]-matches[0][0])
+	}
+	if len(line) >= minTextBytes && isUTF8Text(line) { // a shorter one can end at a part of a character
+		return nil
+	}
+	// A first line in another script is not UTF-8 text, and has a newline of two bytes.
+	for at := 0; at+2 <= len(head); at += 2 {
+		switch string(head[at : at+2]) {
+		case "\x00\x00":
+			return nil
+		case "\n\x00", "\x00\n":
+			if !isUTF8Text(head[:at]) {
+				return refuseWide(bytes.IndexByte(head[at:], '\n'), 2)
+			}
+			return nil
 		}
 	}
-	return -1, 2
+	return nil
 }
 
-// unsupportedEncoding returns the name of the first line's encoding if it cannot be converted, or
-// "".
-func (l *Lines) unsupportedEncoding(line []byte) string {
-	switch {
-	case l.wide && bytes.HasPrefix(line, []byte{0}): // the mark of UTF-32 begins with that of UTF-16
-		return "UTF-32LE"
-	case l.wide:
-		return ""
-	case bytes.HasPrefix(line, []byte("\x00\x00\xfe\xff")):
-		return "UTF-32BE"
-	}
-	return guessWideEncoding(line)
+// isUTF8Text reports whether b is UTF-8 without binary control characters other than NUL.
+func isUTF8Text(b []byte) bool {
+	return utf8.Valid(b) && !isBinary([]byte(strings.NewReplacer("\x00", "", "\n", "").Replace(string(b))))
 }
 
-// guessWideEncoding recognizes Latin text in UTF-16 or UTF-32 by the pattern of zero bytes.
-func guessWideEncoding(line []byte) string {
-	var zeros [4]int // by offset modulo 4
-	for i, b := range line {
-		if b == 0 {
-			zeros[i%4]++
-		}
+// refuseWide names an encoding by the width of a character and the position of its low byte.
+func refuseWide(lowByte, width int) error {
+	name := "UTF-16"
+	if width == 4 {
+		name = "UTF-32"
 	}
-	even := zeros[0] + zeros[2]
-	odd := zeros[1] + zeros[3]
-	pairs := len(line) / 2
-	fours := func(letter int, around ...int) bool {
-		n := len(line) / 4
-		return n >= 2 && zeros[letter] == 0 && !slices.ContainsFunc(around, func(i int) bool { return zeros[i] < n }) &&
-			!isBinary(bytes.ReplaceAll(line, []byte{0}, nil)) // small numbers look the same
+	if lowByte%width == 0 {
+		name += "LE"
+	} else {
+		name += "BE"
 	}
-	switch {
-	case pairs >= 2 && even == 0 && odd >= pairs-1:
-		return "UTF-16LE"
-	case pairs >= 2 && odd == 0 && even >= pairs-1:
-		return "UTF-16BE"
-	case fours(0, 1, 2, 3):
-		return "UTF-32LE"
-	case fours(3, 0, 1, 2):
-		return "UTF-32BE"
-	}
-	return ""
+	return EncodingError{invalid("it looks like %s without a byte order mark: "+
+		"convert the file, such as with iconv -f %s -t UTF-8", name, name)}
 }

@@ -3,6 +3,7 @@ package textinput
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
@@ -44,6 +45,9 @@ var binaryTypes = []struct{ signature, name, advice string }{
 	{"\xff\xd8\xff", "a JPEG image", encodeFirst},
 	{"\x7fELF", "an executable", encodeFirst},
 }
+
+// checkText returns an EncodingError if the start of the input shows that it is not lines of text.
+func checkText(head []byte) error { return cmp.Or(checkNotBinary(head), checkNotWide(head)) }
 
 // checkNotBinary returns an EncodingError if the input starts like one of binaryTypes.
 func checkNotBinary(head []byte) error {

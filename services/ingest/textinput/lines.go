@@ -9,6 +9,8 @@ import (
 	"slices"
 	"unicode/utf8"
 
+	"golang.org/x/text/transform"
+
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -21,15 +23,15 @@ const (
 // Lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte
 // order marks and carriage returns.
 type Lines struct {
-	r          *bufio.Reader
-	raw        bool
-	anyCR      bool // every CR ends a line, even if there are LFs too
-	maxBytes   int  // per line
-	n          int  // the line that Next returned last, from 1
-	buf        []byte
-	discarding bool  // skipping the rest of an overlong line
-	wide       bool  // the stream was UTF-16
-	document   error // see Warning
+	r           *bufio.Reader
+	raw         bool
+	anyCR       bool // every CR ends a line, even if there are LFs too
+	maxBytes    int  // per line
+	n           int  // the line that Next returned last, from 1
+	buf         []byte
+	discarding  bool  // skipping the rest of an overlong line
+	isConverted bool  // from the encoding of its byte order mark
+	document    error // see Warning
 }
 
 // NewLines returns a reader of lines of at most the given number of bytes.
@@ -62,13 +64,12 @@ func (l *Lines) Line() int { return l.n }
 func (l *Lines) Warning() error { return l.document }
 
 // Next returns the next line without its ending, valid until the following call. Reading can
-// continue only after an error for which IsLineError is true. A line of damaged UTF-16 is returned
-// with its error.
+// continue only after an error for which IsLineError is true.
 func (l *Lines) Next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
-		l.detectUTF16()
+		l.convertByMark()
 		head := l.peekHead()
-		if err := checkNotBinary(head); err != nil && !l.wide {
+		if err := checkText(head); err != nil {
 			l.n++
 			return nil, err
 		}
@@ -78,28 +79,22 @@ func (l *Lines) Next() ([]byte, error) {
 		}
 	}
 	line, err := l.read()
-	if err != nil || l.raw {
-		return line, err
+	if err == nil && l.isConverted && !utf8.Valid(line) {
+		return nil, errDamaged
 	}
-	if l.n == 1 {
-		if err := l.checkEncoding(line); err != nil {
-			return nil, err
-		}
-	}
-	if l.wide && !utf8.Valid(line) {
-		return line, invalid("it has an incomplete UTF-16 character: the file is truncated or corrupt")
-	}
-	return line, nil
+	return line, err
 }
 
-// checkEncoding fails if the first line shows that the input cannot be read as text.
-func (l *Lines) checkEncoding(line []byte) error {
-	if name := l.unsupportedEncoding(line); name != "" {
-		return EncodingError{
-			invalid("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8", name, name),
-		}
+// convertByMark converts the input if it starts with the byte order mark of UTF-16 or UTF-32. It
+// peeks beyond a byte only if that can start a mark, so that interactive input does not block.
+func (l *Lines) convertByMark() {
+	if first, _ := l.r.Peek(1); len(first) == 0 || (first[0] != 0 && first[0] < 0xfe) {
+		return
 	}
-	return nil
+	head, _ := l.r.Peek(maxMarkBytes)
+	if from := findMark(head); from != nil {
+		l.r, l.isConverted = bufio.NewReaderSize(transform.NewReader(l.r, newStrictDecoder(from)), lineBuffer), true
+	}
 }
 
 func (l *Lines) read() ([]byte, error) {

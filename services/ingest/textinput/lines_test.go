@@ -35,30 +35,32 @@ func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 	long := strings.Repeat("x", 300<<10) // longer than the reader's buffer
 	for in, want := range map[string][]string{
-		"":                                  nil,
-		"a":                                 {"a"},
-		"a\n":                               {"a"},
-		"a\n\nb":                            {"a", "", "b"},
-		"\n":                                {""},
-		"a\r\n\r\nb\r\n":                    {"a", "", "b"},
-		"a\r\nb\n":                          {"a", "b"},
-		"a\rb\r\n":                          {"a\rb"},
-		"caf\xe9\r\n":                       {"caf\xe9"}, // text of another encoding is text
-		"\x1b[31mred\r\n\tb\r\n":            {"\x1b[31mred", "\tb"},
-		"\xff\x00\r\n":                      {"\xff\x00\r"}, // data, of which the carriage return may be a part
-		"a\r":                               {"a\r"},
-		"\ufeffa:1\n":                       {"a:1"},
-		"\ufeffa\r\n\ufeffb\r\n":            {"a", "b"}, // two concatenated files
-		"\ufeff":                            nil,
-		"\ufeff\n":                          {""},
-		"a\n\ufeff":                         {"a"},
-		"\xff\xfe":                          nil,
-		"\xff\xfe\n\x00":                    {""},
-		"\xff\xfea\x00\n\x00b\x00\n":        {"a", "!"}, // cut off
-		"\xff\xfe\x3d\xd8\n\x00b\x00":       {"!", "b"}, // half a pair
-		"\xfe\xff\xde\x00\x00\n\xd8\x3d":    {"!", "!"},
-		"\xff\xfe\xfd\xff":                  {"\ufffd"},
-		"\xff\xfea\x00\r\x00\n\x00\xfc\x00": {"a", "ü"},
+		"":                               nil,
+		"a":                              {"a"},
+		"a\n":                            {"a"},
+		"a\n\nb":                         {"a", "", "b"},
+		"\n":                             {""},
+		"a\r\n\r\nb\r\n":                 {"a", "", "b"},
+		"a\r\nb\n":                       {"a", "b"},
+		"a\rb\r\n":                       {"a\rb"},
+		"caf\xe9\r\n":                    {"caf\xe9"}, // text of another encoding is text
+		"\x1b[31mred\r\n\tb\r\n":         {"\x1b[31mred", "\tb"},
+		"\xff\x00\r\n":                   {"\xff\x00\r"}, // data, of which the carriage return may be a part
+		"a\r":                            {"a\r"},
+		"\ufeffa:1\n":                    {"a:1"},
+		"\ufeffa\r\n\ufeffb\r\n":         {"a", "b"}, // two concatenated files
+		"\ufeff":                         nil,
+		"\ufeff\n":                       {""},
+		"a\n\ufeff":                      {"a"},
+		"\xff\xfe":                       nil,
+		"\xff\xfe\n\x00":                 {""},
+		"\xff\xfea\x00\n\x00b\x00\n":     {"a", "!"}, // cut off
+		"\xff\xfe\x3d\xd8\n\x00b\x00":    {"!", "b"}, // half a pair
+		"\xfe\xff\xde\x00\x00\n\xd8\x3d": {"!", "!"},
+		"\xff\xfe\x00\x00a\x00\x00\x00\n\x00\x00\x00":                 {"a"},
+		"\x00\x00\xfe\xff\x00\x00\x00a\x00\x00\x00\n\x7f\x00\x00\x00": {"a", "!"},
+		"\xff\xfe\xfd\xff":                          {"\ufffd"},
+		"\xff\xfea\x00\r\x00\n\x00\xfc\x00":         {"a", "ü"},
 		"\xfe\xff\x00a\x00\n\xd8\x3d\xde\x00\x00\n": {"a", "\U0001F600"},
 		"\xff":                  {"\xff"},
 		"\xff\xfb\n":            {"\xff\xfb"},
@@ -82,10 +84,14 @@ func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 // The error gives the encoding's name for iconv.
 func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 	for in, want := range map[string]string{
-		"a\x00b\x00\n\x00": "UTF-16LE",
-		"\x00a\x00b\x00\n": "UTF-16BE",
-		"\xff\xfe\x00\x00a\x00\x00\x00\n\x00\x00\x00":            "UTF-32LE",
-		"\x00\x00\xfe\xff\x00\x00\x00a\x00\x00\x00\n":            "UTF-32BE",
+		"a\x00b\x00\n\x00":                                       "UTF-16LE",
+		"\x00a\x00b\x00\n":                                       "UTF-16BE",
+		"\x1f\x04@\x048\x04\n\x00":                               "UTF-16LE", // Cyrillic
+		"N\n\x6d\x77\x89\x7f\x00\n":                              "UTF-16BE", // Chinese, with an LF byte in a character
+		"\x00\x00\x00\x00after a truncation\n":                   "",
+		"terminated.\x00\nterminated\x00\n":                      "",
+		"a log line\n\x01\x02\xff\x00\n":                         "",
+		"sleep\x001\x002\x00\n":                                  "",
 		"a\x00\x00\x00b\x00\x00\x00\r\x00\x00\x00\n\x00\x00\x00": "UTF-32LE",
 		"\x00\x00\x00a\x00\x00\x00b\x00\x00\x00\n":               "UTF-32BE",
 		"\x01\x00\x00\x00\x02\x00\x00\x00\x03\x00\x00\x00\n":     "", // numbers
