@@ -8,10 +8,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dustin/go-humanize"
-
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -225,7 +224,7 @@ func (r rate) charge(bytes int) time.Duration {
 // refuseDebt returns an error while the caller is in debt.
 func (p *pass) refuseDebt(r rate) error {
 	if wait := r.charge(0); wait > 0 {
-		value := humanize.Bytes(r.bytes) + "/s"
+		value := values.SizeText(r.bytes) + "/s"
 		if wait > maxRetryDelay {
 			value += fmt.Sprintf(" for the next %v, after a large call,", wait.Round(time.Second))
 		}

@@ -9,9 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dustin/go-humanize"
-
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 )
@@ -132,6 +131,6 @@ func (p *pass) refuseSubjectDebt() error {
 		Reason: v1.Reason_OVERLOADED, Retry: max(wait, minRetryDelay),
 		Metadata: map[string]string{"limit": "subject_write_bytes_per_second"},
 		Text: fmt.Sprintf("the token's subject is at its limit of %s/s on this broker, which is a share of the "+
-			"write rate of the user %s: slow down", humanize.Bytes(rate), p.caller.Name()),
+			"write rate of the user %s: slow down", values.RoughSize(rate), p.caller.Name()),
 	}
 }
