@@ -1,130 +1,60 @@
 package source
 
 import (
-	"bytes"
 	"fmt"
-	"strconv"
+	"regexp"
 	"strings"
-	"unicode/utf16"
 	"unicode/utf8"
 
-	"golang.org/x/text/encoding/charmap"
+	"github.com/magiconair/properties"
 	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 const blanks = " \t\f"
 
-// property is one setting of a file.
-type property struct {
-	value string
-	// raw is the value with its backslashes, as librdkafka reads it.
-	raw  string
-	line int
-	// isBare means that no = or : follows the name, which may thus be a stray part of a secret.
-	isBare bool
+var (
+	// librdkafkaLine matches a setting that only librdkafka has. Its value has neither escapes nor
+	// continuation lines.
+	librdkafkaLine = regexp.MustCompile(
+		`(?m)^[ \t\f]*(sasl\.(username|password)|ssl\.(ca|certificate|key)\.location)[ \t\f=:].*`)
+	// errorLine finds the position in the library's error, whose other text can quote a secret.
+	errorLine = regexp.MustCompile(`^properties: Line (\d+)`)
+)
+
+// decodeText reads UTF-8, or UTF-16 with a byte order mark. Invalid bytes become U+FFFD.
+func decodeText(b []byte) string {
+	text, _, _ := transform.Bytes(unicode.BOMOverride(unicode.UTF8.NewDecoder()), b) // it accepts any input
+	return string(text)
 }
 
-// decodeText accepts UTF-8, UTF-16 and, as Java does, ISO 8859-1.
-func decodeText(b []byte) (string, error) {
-	var err error
-	b = bytes.TrimPrefix(b, []byte("\ufeff"))
-	switch {
-	case bytes.HasPrefix(b, []byte("\xff\xfe")), len(b) > 1 && b[0] != 0 && b[1] == 0:
-		b, err = unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewDecoder().Bytes(b)
-	case bytes.HasPrefix(b, []byte("\xfe\xff")), len(b) > 1 && b[0] == 0 && b[1] != 0:
-		b, err = unicode.UTF16(unicode.BigEndian, unicode.UseBOM).NewDecoder().Bytes(b)
-	case !utf8.Valid(b):
-		b, err = charmap.ISO8859_1.NewDecoder().Bytes(b)
+// parseProperties reads the syntax of java.util.Properties. Its errors quote no value.
+func parseProperties(data []byte) (map[string]string, error) {
+	text := decodeText(data)
+	if strings.Contains(text, "\x00") {
+		return nil, invalid("it is not UTF-8 text: pass a Kafka client's properties file, and save it as UTF-8")
 	}
-	if err != nil || bytes.IndexByte(b, 0) >= 0 {
-		return "", invalid("it is not a text file: pass a Kafka client's properties file")
-	}
-	return strings.TrimPrefix(string(b), "\ufeff"), nil
-}
-
-// parseProperties reads the syntax of java.util.Properties. Its errors quote nothing.
-func parseProperties(data []byte) (map[string]property, error) {
-	text, err := decodeText(data)
+	// The library continues a line only before a single line-ending character.
+	text = strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text) + "\n"
+	text = librdkafkaLine.ReplaceAllStringFunc(text, strings.NewReplacer(`\`, `\\`).Replace)
+	loader := properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}
+	parsed, err := loader.LoadBytes([]byte(text))
 	if err != nil {
-		return nil, err
+		place := "a line"
+		if m := errorLine.FindStringSubmatch(err.Error()); m != nil {
+			place = "line " + m[1]
+		}
+		return nil, invalid(`%s: want NAME=VALUE, in which \u has four hexadecimal digits: write a backslash as \\`,
+			place)
 	}
-	lines := strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text), "\n")
-	all := map[string]property{}
-	for i := 0; i < len(lines); i++ {
-		number, line := i+1, strings.TrimLeft(lines[i], blanks)
-		if line == "" || line[0] == '#' || line[0] == '!' {
-			continue
+	all := parsed.Map()
+	for name, value := range all {
+		if settingName.MatchString(name) && strings.ContainsRune(value, utf8.RuneError) {
+			return nil, invalid(`a value has an invalid character: save the file as UTF-8, ` +
+				`and write a character above U+FFFF as it is, not with \u`)
 		}
-		var joined strings.Builder
-		// librdkafka has no continuation lines, so its values can end with a backslash.
-		firstName, _, _ := splitProperty(line)
-		for !isLibrdkafkaName(firstName) && isContinued(line) {
-			joined.WriteString(line[:len(line)-1])
-			line = ""
-			if i+1 < len(lines) {
-				i++
-				line = strings.TrimLeft(lines[i], blanks)
-			}
-		}
-		rawName, raw, isBare := splitProperty(joined.String() + line)
-		name, isNameValid := unescape(rawName)
-		value, isValueValid := unescape(raw)
-		if !isNameValid || (!isValueValid && !isLibrdkafkaName(name)) {
-			return nil, invalid(`line %d: \u needs four hexadecimal digits: write a backslash as \\`, number)
-		}
-		all[name] = property{value: value, raw: raw, line: number, isBare: isBare}
 	}
 	return all, nil
-}
-
-func isContinued(line string) bool { return (len(line)-len(strings.TrimRight(line, `\`)))%2 == 1 }
-
-func splitProperty(line string) (name, value string, isBare bool) {
-	end := 0
-	for end < len(line) && !strings.ContainsRune("=:"+blanks, rune(line[end])) {
-		if line[end] == '\\' {
-			end++
-		}
-		end++
-	}
-	end = min(end, len(line))
-	rest := strings.TrimLeft(line[end:], blanks)
-	if rest == "" || (rest[0] != '=' && rest[0] != ':') {
-		return line[:end], rest, true
-	}
-	return line[:end], strings.TrimLeft(rest[1:], blanks), false
-}
-
-func unescape(s string) (_ string, ok bool) {
-	var units []uint16 // two escapes can form a surrogate pair
-	for in := []rune(s); len(in) > 0; in = in[1:] {
-		r := in[0]
-		if r == '\\' && len(in) > 1 {
-			in = in[1:]
-			r = in[0]
-			if at := strings.IndexRune("tnrf", r); at >= 0 {
-				r = rune("\t\n\r\f"[at])
-			} else if r == 'u' {
-				unit, err := strconv.ParseUint(string(in[1:min(5, len(in))]), 16, 16)
-				if err != nil || len(in) < 5 {
-					return "", false
-				}
-				units, in = append(units, uint16(unit)), in[4:]
-				continue
-			}
-		}
-		units = utf16.AppendRune(units, r)
-	}
-	return string(utf16.Decode(units)), true
-}
-
-// isLibrdkafkaName reports whether only librdkafka has a setting, so that its value has no escapes.
-func isLibrdkafkaName(name string) bool {
-	switch name {
-	case "sasl.username", "sasl.password", "ssl.ca.location", "ssl.certificate.location", "ssl.key.location":
-		return true
-	}
-	return false
 }
 
 var errMalformedJAAS = invalid(`sasl.jaas.config: want MODULE required username="NAME" password="PASSWORD"; ` +

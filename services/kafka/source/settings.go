@@ -41,19 +41,15 @@ var (
 
 // reader hands out each setting once, so that the rest can be named.
 type reader struct {
-	left     map[string]property
+	left     map[string]string
 	readFile func(string) ([]byte, error)
 }
 
 // take returns the first of the settings that has a value.
 func (r reader) take(names ...string) (value string) {
 	for _, name := range names {
-		p := r.left[name]
+		value = cmp.Or(value, strings.TrimSpace(r.left[name]))
 		delete(r.left, name)
-		if isLibrdkafkaName(name) {
-			p.value = p.raw
-		}
-		value = cmp.Or(value, strings.TrimSpace(p.value))
 	}
 	return value
 }
@@ -84,18 +80,21 @@ func ParseSettings(data []byte, readFile func(path string) ([]byte, error)) (*Se
 		return nil, err
 	}
 	var faults []error
+	unnamed := 0
 	for _, name := range slices.Sorted(maps.Keys(r.left)) {
-		p := r.left[name]
 		isOff := (!usesTLS && strings.Contains(name, "ssl.")) || (!usesSASL && strings.Contains(name, "sasl."))
 		switch {
-		case !settingName.MatchString(name) || (p.isBare && p.value == ""):
-			s.Ignored = append(s.Ignored, fmt.Sprint("line ", p.line)) // it may be a part of a secret
-		case securityName.MatchString(name) && !harmlessName.MatchString(name) && !isOff && p.value != "":
-			faults = append(faults, invalid("line %d: %s is not supported: remove it, and use PEM files for TLS, "+
-				"and a user name and password for SASL", p.line, name))
+		case !settingName.MatchString(name) || r.left[name] == "":
+			unnamed++ // it may be a part of a secret
+		case securityName.MatchString(name) && !harmlessName.MatchString(name) && !isOff:
+			faults = append(faults, invalid("%s is not supported: remove it, and use PEM files for TLS, "+
+				"and a user name and password for SASL", name))
 		default:
 			s.Ignored = append(s.Ignored, name)
 		}
+	}
+	if unnamed > 0 {
+		s.Ignored = append(s.Ignored, fmt.Sprintf("lines without a setting and a value (%d)", unnamed))
 	}
 	return s, errors.Join(faults...)
 }

@@ -3,6 +3,7 @@ package source
 import (
 	"encoding/binary"
 	"hash/crc32"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -19,8 +20,31 @@ func TestPropertiesAreReadAsJavaWritesThem(t *testing.T) {
 	for _, text := range []string{
 		"\ufeff# c\r\na.b = x\\\r\n  y\r\n", "a.b:\\u0078y", "! c\\\na.b xy", "\xff\xfea\x00.\x00b\x00=\x00x\x00y\x00",
 	} {
-		if all, err := parseProperties([]byte(text)); err != nil || len(all) != 1 || all["a.b"].value != "xy" {
+		if all, err := parseProperties([]byte(text)); err != nil || len(all) != 1 || all["a.b"] != "xy" {
 			t.Errorf("%q: got %v, %v; want only a.b=xy", text, all, err)
+		}
+	}
+}
+
+func TestPropertyValuesAreTakenLiterally(t *testing.T) {
+	all, err := parseProperties([]byte("# caf\xe9\na.b=${HOME}${\nsasl.password = p\\u\\\r\nc.d=é\\"))
+	want := map[string]string{"a.b": "${HOME}${", "sasl.password": `p\u\`, "c.d": "é"}
+	if err != nil || !maps.Equal(all, want) {
+		t.Errorf("got %q, %v; want %q", all, err, want)
+	}
+}
+
+func TestUnreadablePropertiesAreRefused(t *testing.T) {
+	for text, want := range map[string]string{
+		"a.b=hunter2\xe9":               "save the file as UTF-8",
+		`a.b=hunter2\ud83d\ude00`:       "above U+FFFF",
+		"a\x00=\x00hunter2":             "not UTF-8 text",
+		"a.b=c\nd.e=C:\\users\\hunter2": "line 2: ",
+		"a.b=c\n=hunter2":               "line 2: ",
+	} {
+		_, err := parseProperties([]byte(text))
+		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
+			t.Errorf("%q: got %v, want the text %q and no value", text, err, want)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (r reader) takePEM(remedy string, names ...string) (out []byte, _ error) {
 			if err != nil {
 				return nil, invalid("%s: its file cannot be read: %v", name, err)
 			}
-			text, _ = decodeText(data) // a binary store has no block
+			text = decodeText(data) // a binary store has no block
 		}
 		blocks := pemBlock.FindAllStringSubmatch(text, -1)
 		if len(blocks) == 0 {
