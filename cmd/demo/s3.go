@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 )
 
 const (
@@ -171,7 +171,7 @@ Ctrl-C stops both. Objects as they appear:
 
 // watchBucket prints each new object in the bucket.
 func watchBucket(ctx context.Context, url string) (err error) {
-	bucket, err := bucketurl.Open(ctx, url)
+	bucket, err := drivers.NewOpener().Open(ctx, url)
 	if err != nil {
 		return err
 	}

@@ -11,13 +11,14 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest/azuretest"
 )
 
 // TestClouds runs the real program against the emulators of Google Cloud Storage and Azure.
 func TestClouds(t *testing.T) {
-	gcs, azure := objecttest.StartGCS(t), objecttest.StartAzure(t)
+	gcs, azure := objecttest.StartGCS(t), azuretest.Start(t)
 	gcs.Environment(t)
 	azure.Environment(t)
 	runScript := func(name, file string, env ...string) {
@@ -62,10 +63,10 @@ func TestClouds(t *testing.T) {
 // cmdTransfer is `transfer FROM TO`: copy all objects to another bucket, and delete the originals.
 func cmdTransfer(t *testing.T, ts *testscript.TestScript, args []string) {
 	ctx := t.Context()
-	from, err := bucketurl.Open(ctx, args[0])
+	from, err := drivers.NewOpener().Open(ctx, args[0])
 	ts.Check(err)
 	defer from.Close()
-	to, err := bucketurl.Open(ctx, args[1])
+	to, err := drivers.NewOpener().Open(ctx, args[1])
 	ts.Check(err)
 	defer to.Close()
 	ts.Check(objectstore.Each(ctx, from, "", func(o objectstore.Info) error {

@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/cmd/malachi/internal/top"
 	"github.com/malachilog/malachi/cmd/malachi/internal/users"
+	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 )
 
 // run executes a command line and returns its exit code.
@@ -22,11 +24,11 @@ func run(ctx context.Context, args []string, std terminal.Streams) int {
 
 // newRoot adds the commands that need a real machine to those of package cli.
 func newRoot(std terminal.Streams) *cobra.Command {
-	version := buildVersion()
-	local := append(server.Commands(std, version), users.Commands(std)...)
-	local = append(local, offline.NewDoctor(std), support.NewDebug(std, version), top.New(std),
+	version, buckets := buildVersion(), drivers.NewOpener()
+	local := append(server.Commands(std, version, buckets), users.Commands(std)...)
+	local = append(local, offline.NewDoctor(std, buckets), support.NewDebug(std, version), top.New(std),
 		offline.NewMaintenance(std), session.NewProfile(std), newBench(std), newVersion(std))
-	root := cli.NewRoot(cli.Deps{Streams: std}, local...)
+	root := cli.NewRoot(cli.Deps{Streams: std, Machine: broker.Deps{Buckets: buckets}}, local...)
 	root.Version = version
 	return root
 }

@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/cmd/malachi/cli"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/program"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
@@ -26,7 +26,7 @@ func TestHelpFitsTerminalAndPrintsPlainBooleans(t *testing.T) {
 			t.Errorf("%q: exit code %d, output:\n%s", args, code, &out)
 		}
 		for line := range strings.SplitSeq(out.String(), "\n") {
-			if utf8.RuneCountInString(line) > cli.HelpWidth || strings.Contains(line, "[=true") {
+			if utf8.RuneCountInString(line) > program.HelpWidth || strings.Contains(line, "[=true") {
 				t.Errorf("%q: got %s, want a line that fits the help's width, without [=true", args, line)
 			}
 		}

@@ -10,12 +10,12 @@ import (
 	"os"
 	"os/signal"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/server"
+	"github.com/malachilog/malachi/cmd/malachi/internal/program"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), server.StopSignals()...)
+	ctx, stop := signal.NotifyContext(context.Background(), program.StopSignals()...)
 	context.AfterFunc(ctx, stop)
 	os.Exit(run(ctx, os.Args[1:], terminal.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}))
 }

@@ -15,8 +15,8 @@ import (
 	"golang.org/x/text/message"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/cli"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/program"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
@@ -64,7 +64,7 @@ func commandsPage(*testing.T) string {
 	var out strings.Builder
 	root := newRoot(terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard})
 	out.WriteString("# Commands\n\nThis is the output of `malachi COMMAND --help`. Every command takes these flags:\n" +
-		"\n```text\n" + cli.FormatFlags(root.PersistentFlags()) + "```\n")
+		"\n```text\n" + program.FormatFlags(root.PersistentFlags()) + "```\n")
 	var each func(*cobra.Command)
 	each = func(c *cobra.Command) {
 		if c != root && (!c.IsAvailableCommand() || c.Name() == "completion") {
@@ -79,7 +79,7 @@ func commandsPage(*testing.T) string {
 			if c.Example != "" {
 				fmt.Fprintf(&out, "\nExamples:\n%s\n", c.Example)
 			}
-			if own := cli.FormatFlags(c.LocalNonPersistentFlags()); own != "" {
+			if own := program.FormatFlags(c.LocalNonPersistentFlags()); own != "" {
 				fmt.Fprintf(&out, "\nFlags:\n%s", own)
 			}
 			out.WriteString("```\n")

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 // Broker is one broker, across its restarts. Changes to its settings apply from the next Launch.
@@ -35,6 +36,8 @@ type Broker struct {
 	LogLevel slog.LevelVar // only for a broker in this process
 	// InterceptJob injects panics, only into a broker in this process.
 	InterceptJob jobs.Interceptor
+	// Buckets is broker.Deps.Buckets, for a broker in this process whose bucket is not a directory.
+	Buckets bucketurl.Opener
 
 	Binary  string          // empty for a broker in this process
 	Dir     string          // the working directory of the process
@@ -101,7 +104,9 @@ func (b *Broker) launchHere() {
 	go func() {
 		defer close(exited)
 		log := slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel}))
-		opened, err := broker.Open(ctx, cfg, broker.Deps{Logger: log, UnderTest: true, InterceptJob: b.InterceptJob})
+		opened, err := broker.Open(ctx, cfg, broker.Deps{
+			Logger: log, UnderTest: true, InterceptJob: b.InterceptJob, Buckets: b.Buckets,
+		})
 		if err != nil {
 			if ctx.Err() == nil {
 				b.t.Errorf("open broker %d: %v", b.Number, err)

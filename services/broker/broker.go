@@ -151,7 +151,7 @@ type Broker struct {
 }
 
 // Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and
-// storage.ErrNewerFormat (exit 78), storage.ErrInvalid (configuration), ErrPortInUse.
+// storage.ErrNewerFormat (exit 78), storage.ErrInvalid (configuration), machine.ErrPortInUse.
 func Open(ctx context.Context, cfg Config, deps Deps) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -171,7 +171,7 @@ func openWithRetries(ctx context.Context, cfg Config, deps Deps) (*Broker, error
 func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, error) {
 	for try := 1; ; try++ {
 		b, err := open()
-		if try == openTries || !errors.Is(err, ErrPortInUse) ||
+		if try == openTries || !errors.Is(err, machine.ErrPortInUse) ||
 			(!strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0")) {
 			return b, err
 		}

@@ -22,7 +22,7 @@ type Deps struct {
 	Gossip membership.ListenFunc
 	// Disks hold the data directory and the Raft directory.
 	Disks machine.Disks
-	// Buckets opens every bucket.
+	// Buckets opens every bucket. The default opens only directories.
 	Buckets bucketurl.Opener
 	// TrimHeap has the contract of heaptrim.Run, which acts on the whole process.
 	TrimHeap func(ctx context.Context, appended func() uint64)

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
@@ -98,7 +99,7 @@ func TestEveryJobCanPanicWhileWritesAndReadsContinue(t *testing.T) {
 	cluster.ForbidErrors(jobs.LogMessage)
 	for _, b := range cluster.Brokers {
 		b.AdminKeys, b.Bucket, b.Kafka = []access.KeyHash{hash}, bucket, testport.Reserve(t, 1)[0]
-		b.InterceptJob, b.EagerHeads = s.intercept, true
+		b.InterceptJob, b.EagerHeads, b.Buckets = s.intercept, true, drivers.NewOpener()
 	}
 	cluster.Start()
 	c, documented := cluster.Client(), listDocumentedJobs(t)

@@ -32,9 +32,6 @@ import (
 	"github.com/malachilog/malachi/services/segments/router"
 )
 
-// ErrPortInUse means that another process listens on a configured port.
-var ErrPortInUse = errors.New("port in use")
-
 // network holds a broker's listeners and peer connections.
 type network struct {
 	clients *connlimit.Listener // limits the API and the Kafka listeners together
@@ -156,11 +153,11 @@ func (n *network) listen(name, addr string) (net.Listener, error) {
 	return l, portError(name, addr, err)
 }
 
-// portError converts EADDRINUSE to ErrPortInUse, with advice.
+// portError converts EADDRINUSE to machine.ErrPortInUse, with advice.
 func portError(name, addr string, err error) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
 		return fmt.Errorf("%s %s: %w: another process listens there; choose another address for %s",
-			name, addr, ErrPortInUse, name)
+			name, addr, machine.ErrPortInUse, name)
 	}
 	return err
 }

@@ -5,12 +5,13 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
 func TestPortConflictIsRetriedOnlyForAutomaticPorts(t *testing.T) {
 	t.Parallel()
-	taken := fmt.Errorf("raft: %w", ErrPortInUse)
+	taken := fmt.Errorf("raft: %w", machine.ErrPortInUse)
 	free := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}
 	fixed := Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}
 	for name, c := range map[string]struct {

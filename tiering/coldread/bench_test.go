@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
@@ -49,7 +49,7 @@ func benchSegments(b *testing.B, name string) (objectstore.Bucket, []*made) {
 		g := objecttest.StartGateway(b)
 		b.Setenv("AWS_ACCESS_KEY_ID", g.Access)
 		b.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)
-		o, err := bucketurl.Open(b.Context(),
+		o, err := drivers.NewOpener().Open(b.Context(),
 			fmt.Sprintf("s3://%s?region=%s&path_style=true&endpoint=%s", g.Bucket(b), g.Region, g.URL))
 		if err != nil {
 			b.Fatal(err)

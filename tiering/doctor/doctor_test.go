@@ -11,7 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 	"github.com/malachilog/malachi/tiering/objectstore/retry"
@@ -301,7 +301,7 @@ func TestDiagnosesRealS3Server(t *testing.T) {
 
 func examine(t *testing.T, url string) []doctor.Finding {
 	t.Helper()
-	b, err := bucketurl.Open(t.Context(), url)
+	b, err := drivers.NewOpener().Open(t.Context(), url)
 	if err != nil {
 		t.Fatal(err)
 	}

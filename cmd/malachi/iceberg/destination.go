@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 )
 
 // These variables hold the secrets of a catalog.
@@ -169,9 +170,9 @@ func (d *destination) openPlace(ctx context.Context, raw string) (p lake.Place, 
 	bucket := d.buckets[raw]
 	d.mu.Unlock()
 	if bucket == nil {
-		open := bucketurl.Open
+		open := drivers.NewOpener().Open
 		if d.mustExist {
-			open = bucketurl.OpenExisting
+			open = drivers.NewOpener().OpenExisting
 		}
 		if bucket, err = open(context.WithoutCancel(ctx), raw); err != nil {
 			return p, err

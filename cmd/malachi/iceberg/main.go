@@ -13,8 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/cmd/malachi/cli"
-	"github.com/malachilog/malachi/cmd/malachi/internal/server"
+	"github.com/malachilog/malachi/cmd/malachi/internal/program"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/version"
 )
@@ -31,9 +30,9 @@ func main() {
 		debug.SetMemoryLimit(memoryLimit)
 		debug.SetGCPercent(gcPercent)
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), server.StopSignals()...)
+	ctx, stop := signal.NotifyContext(context.Background(), program.StopSignals()...)
 	context.AfterFunc(ctx, stop)
-	os.Exit(cli.Run(ctx, newRoot(terminal.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}), os.Args[1:]))
+	os.Exit(program.Run(ctx, newRoot(terminal.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}), os.Args[1:]))
 }
 
 func newRoot(std terminal.Streams) *cobra.Command {
@@ -45,7 +44,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		Version:           version.WithCommit(),
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 	}
-	cli.Prepare(root, cli.Deps{Streams: std})
+	program.Prepare(root, std, nil)
 	root.AddCommand(newSync(std), newErase(std))
 	return root
 }

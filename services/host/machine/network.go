@@ -7,9 +7,13 @@ package machine
 
 import (
 	"context"
+	"errors"
 	"net"
 	"time"
 )
+
+// ErrPortInUse means that another process listens on a configured port.
+var ErrPortInUse = errors.New("port in use")
 
 // Network is TCP and DNS. Its errors are those of package net.
 type Network interface {

@@ -10,85 +10,24 @@ package azurestore
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
-	"regexp"
-	"strings"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
-	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
 // Config configures a Store.
-type Config struct {
-	Container string
-	// Account is the storage account; "" uses AZURE_STORAGE_ACCOUNT.
-	Account string
-	// Endpoint is the account's URL; "" is https://ACCOUNT.blob.core.windows.net.
-	Endpoint string
-	// StorageClass is the default access tier for puts; "" uses the account's default.
-	StorageClass string
-}
+type Config = cloudconfig.Azure
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {
 	// Identity sends the requests for access tokens; nil uses the library's HTTP client.
 	Identity policy.Transporter
-}
-
-var (
-	containerName = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{1,61}[a-z0-9]$`)
-	accountName   = regexp.MustCompile(`^[a-z0-9]{3,24}$`)
-	// An emulator has the account's name in the path.
-	endpointURL = regexp.MustCompile(`^https?://[][\w.:-]+(/[a-z0-9]{3,24})?/?$`)
-)
-
-// Validate reports all invalid settings. It quotes none, because they could hold a secret.
-func (c Config) Validate() error {
-	var faults []string
-	if !containerName.MatchString(c.Container) || strings.Contains(c.Container, "--") {
-		faults = append(faults, "want az://CONTAINER/PREFIX?account=ACCOUNT, "+
-			"where CONTAINER has 3 to 63 lowercase letters, digits or single hyphens")
-	}
-	if c.Account != "" && !accountName.MatchString(c.Account) {
-		faults = append(faults, "account: want a storage account's name, of 3 to 24 lowercase letters or digits")
-	}
-	if c.Endpoint != "" {
-		u, err := url.Parse(c.Endpoint)
-		if err != nil || !endpointURL.MatchString(c.Endpoint) || (isAzure(u) && len(u.Path) > 1) {
-			faults = append(faults, "endpoint: want https://host, or http://host:port/ACCOUNT for an emulator, "+
-				"without a container or credentials")
-		}
-	}
-	if _, err := parseTier(c.StorageClass); err != nil {
-		faults = append(faults, err.Error())
-	}
-	if len(faults) > 0 {
-		return errors.New(strings.Join(faults, "; "))
-	}
-	return nil
-}
-
-// parseTier returns the access tier for a storage class, or nil for the account's default.
-func parseTier(class string) (*blob.AccessTier, error) {
-	for _, tier := range []blob.AccessTier{blob.AccessTierHot, blob.AccessTierCool, blob.AccessTierCold} {
-		if strings.EqualFold(class, string(tier)) {
-			return &tier, nil
-		}
-	}
-	switch strings.ToLower(class) {
-	case "":
-		return nil, nil
-	case "archive":
-		return nil, errors.New("storage class Archive cannot be read directly: use Hot, Cool, Cold or none")
-	}
-	return nil, errors.New("the storage class is not an Azure access tier: use Hot, Cool, Cold or none")
 }
 
 // Store is a container.

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/azurestore"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest/azuretest"
 	"github.com/malachilog/malachi/tiering/objectstore/retry"
 )
 
@@ -82,7 +83,7 @@ func readBack(t *testing.T, b objectstore.Bucket, data string) error {
 }
 
 func TestAzurite(t *testing.T) {
-	a := objecttest.StartAzure(t)
+	a := azuretest.Start(t)
 	a.Environment(t)
 	objecttest.Run(t, objecttest.Driver{Open: func(t *testing.T) (there, missing objectstore.Bucket) {
 		return open(t, a.URL, a.Bucket(t)), open(t, a.URL, "not-there")

@@ -19,6 +19,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 )
 
 // The Azure CLI reads the same variables.
@@ -30,13 +31,7 @@ const (
 // emulatorAccount is Azurite's default account.
 const emulatorAccount = "devstoreaccount1"
 
-var (
-	azureHost = regexp.MustCompile(
-		`\.blob\.(core\.(windows\.net|usgovcloudapi\.net|chinacloudapi\.cn)|storage\.azure\.net)$`)
-	entraCode = regexp.MustCompile(`AADSTS\d+`)
-)
-
-func isAzure(u *url.URL) bool { return u.Scheme == "https" && azureHost.MatchString(u.Hostname()) }
+var entraCode = regexp.MustCompile(`AADSTS\d+`)
 
 // readVariable drops the byte order mark and line ending of a value that came from a file.
 func readVariable(name string) string { return strings.Trim(os.Getenv(name), "\ufeff \t\r\n") }
@@ -55,7 +50,7 @@ func newClient(cfg Config, deps Deps, opts policy.ClientOptions) (*container.Cli
 	// API callers can choose the endpoint. Whoever receives an access token can reuse it, and can
 	// replay a signed request, because the signature covers the account but not the host.
 	loopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
-	if emulator := useKey && cfg.Account == emulatorAccount; !emulator && !loopback && !isAzure(u) {
+	if emulator := useKey && cfg.Account == emulatorAccount; !emulator && !loopback && !cloudconfig.IsAzure(u) {
 		return nil, fmt.Errorf("endpoint: credentials are sent only to Azure Blob Storage over HTTPS, and to "+
 			"loopback: correct the endpoint, or use account=%s and %s for an emulator", emulatorAccount, keyVariable)
 	}

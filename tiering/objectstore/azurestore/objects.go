@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
@@ -75,11 +76,14 @@ func sendContent(
 }
 
 func (s *Store) chooseTier(op, key string, opts objectstore.PutOptions) (*blob.AccessTier, error) {
-	tier, err := parseTier(opts.ChooseClass(s.cfg.StorageClass))
+	tier, err := cloudconfig.ParseAzureTier(opts.ChooseClass(s.cfg.StorageClass))
 	if err != nil {
 		return nil, objectstore.Fail(op, key, objectstore.ErrInvalid, err)
 	}
-	return tier, nil
+	if tier == "" {
+		return nil, nil
+	}
+	return new(blob.AccessTier(tier)), nil
 }
 
 func conditionsOf(opts objectstore.PutOptions) *blob.AccessConditions {

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/azurestore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 )
 
 const azureHint = "want az://CONTAINER/PREFIX?account=ACCOUNT"
@@ -33,7 +33,7 @@ func checkAzureMistakes(raw string) error {
 
 func (t *Target) parseAzure(u *url.URL, o *options) {
 	t.Prefix = strings.Trim(u.Path, "/")
-	t.Azure = &azurestore.Config{
+	t.Azure = &cloudconfig.Azure{
 		Container:    u.Host,
 		Account:      o.getString("account"),
 		Endpoint:     o.getString("endpoint"),

@@ -2,7 +2,6 @@ package bucketurl_test
 
 import (
 	"errors"
-	"io"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -14,10 +13,8 @@ import (
 
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/dirstore"
-	"github.com/malachilog/malachi/tiering/objectstore/miniostore"
-	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
-	"github.com/malachilog/malachi/tiering/objectstore/s3store"
 )
 
 func TestParse(t *testing.T) {
@@ -28,26 +25,26 @@ func TestParse(t *testing.T) {
 		},
 		"dir:///var/lib/bucket": {Dir: &bucketurl.Dir{Path: "/var/lib/bucket"}},
 		"s3://bkt?region=eu-central-1": {
-			S3: &s3store.Config{Bucket: "bkt", Region: "eu-central-1"},
+			S3: &cloudconfig.S3{Bucket: "bkt", Region: "eu-central-1"},
 		},
 		"s3://my.logs?endpoint=https://my.example.net/storage/v1/s3": {
-			S3: &s3store.Config{Bucket: "my.logs", Endpoint: "https://my.example.net/storage/v1/s3"},
+			S3: &cloudconfig.S3{Bucket: "my.logs", Endpoint: "https://my.example.net/storage/v1/s3"},
 		},
-		"s3://bkt/": {S3: &s3store.Config{Bucket: "bkt"}},
+		"s3://bkt/": {S3: &cloudconfig.S3{Bucket: "bkt"}},
 		"s3://bkt/a/c/?sse=aws:kms&kms_key=arn:aws:kms:x:1:key/2&storage_class=STANDARD_IA&checksums=md5": {
-			Prefix: "a/c", S3: &s3store.Config{
+			Prefix: "a/c", S3: &cloudconfig.S3{
 				Bucket: "bkt", SSE: "aws:kms", KMSKey: "arn:aws:kms:x:1:key/2", StorageClass: "STANDARD_IA",
-				Checksums: s3store.MD5},
+				Checksums: cloudconfig.MD5},
 		},
 		"s3://bkt?endpoint=http://127.0.0.1:9000&path_style=true": {
-			S3: &s3store.Config{Bucket: "bkt", Endpoint: "http://127.0.0.1:9000", PathStyle: true},
+			S3: &cloudconfig.S3{Bucket: "bkt", Endpoint: "http://127.0.0.1:9000", PathStyle: true},
 		},
 		"minio://host:9000/bkt/p?tls=false&region=r": {
-			Prefix: "p", Minio: &miniostore.Config{Endpoint: "host:9000", Bucket: "bkt", Plain: true, Region: "r"},
+			Prefix: "p", Minio: &cloudconfig.MinIO{Endpoint: "host:9000", Bucket: "bkt", Plain: true, Region: "r"},
 		},
-		"minio://host/bkt": {Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt"}},
+		"minio://host/bkt": {Minio: &cloudconfig.MinIO{Endpoint: "host", Bucket: "bkt"}},
 		"minio://host/bkt?tls=true&storage_class=C": {
-			Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt", StorageClass: "C"},
+			Minio: &cloudconfig.MinIO{Endpoint: "host", Bucket: "bkt", StorageClass: "C"},
 		},
 	} {
 		got, err := bucketurl.Parse(raw)
@@ -193,58 +190,12 @@ func FuzzParse(f *testing.F) {
 }
 
 // TestOpen goes through the URL alone, with credentials from the environment as users have it.
-func TestOpen(t *testing.T) {
-	t.Run("dir", func(t *testing.T) { roundTrip(t, "dir:"+filepath.Join(t.TempDir(), "not", "there", "yet")) })
-	g := objecttest.StartGateway(t)
-	t.Setenv("AWS_ACCESS_KEY_ID", g.Access)
-	t.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)
-	t.Setenv("AWS_CONFIG_FILE", filepath.Join(t.TempDir(), "none"))
-	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", filepath.Join(t.TempDir(), "none"))
-	t.Run("s3", func(t *testing.T) {
-		roundTrip(t, "s3://"+g.Bucket(t)+"/some/prefix?path_style=true&endpoint="+url.QueryEscape(g.URL))
-	})
-	t.Run("minio", func(t *testing.T) {
-		roundTrip(t, "minio://"+strings.TrimPrefix(g.URL, "http://")+"/"+g.Bucket(t)+"/some/prefix?tls=false")
-	})
-	t.Run("no credentials", func(t *testing.T) {
-		t.Setenv("AWS_ACCESS_KEY_ID", "")
-		t.Setenv("AWS_SECRET_ACCESS_KEY", "")
-		if _, err := bucketurl.Open(t.Context(), "minio://host/bkt"); !errors.Is(err, objectstore.ErrDenied) {
-			t.Errorf("minio without credentials: %v", err)
-		}
-	})
-	if _, err := bucketurl.Open(t.Context(), "s3://bkt?what=1"); !errors.Is(err, objectstore.ErrInvalid) {
-		t.Errorf("wrong url: %v", err)
+func TestCloudURLNeedsItsDriver(t *testing.T) {
+	if _, err := bucketurl.Open(t.Context(), "s3://bkt"); !errors.Is(err, objectstore.ErrInvalid) {
+		t.Errorf("got %v, want %v", err, objectstore.ErrInvalid)
 	}
 }
 
-func roundTrip(t *testing.T, raw string) {
-	for _, opts := range []objectstore.PutOptions{{IfAbsent: true}, {}} { // opened twice, as by a restart
-		b, err := bucketurl.Open(t.Context(), raw)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := b.Put(t.Context(), "a/key", objectstore.ContentOf([]byte("value")), opts); err != nil {
-			t.Fatal(err)
-		}
-		rc, info, err := b.Get(t.Context(), "a/key", objectstore.Whole)
-		if err != nil {
-			t.Fatal(err)
-		}
-		got, err := io.ReadAll(rc)
-		if err = errors.Join(err, rc.Close()); err != nil || string(got) != "value" || info.Key != "a/key" {
-			t.Errorf("%q of %+v: %v", got, info, err)
-		}
-		if s := b.Retry.Stats(); s.Requests < 2 || s.Running != 0 {
-			t.Errorf("stats: %+v", s)
-		}
-		if err := b.Close(); err != nil {
-			t.Error(err)
-		}
-	}
-}
-
-// A replacement directory is not mistaken for the bucket. Writes resume when the original is back.
 func TestMovedDirectoryIsNotWritten(t *testing.T) {
 	at := filepath.Join(t.TempDir(), "bucket")
 	b, err := bucketurl.Open(t.Context(), "dir:"+at)

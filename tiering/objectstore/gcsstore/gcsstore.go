@@ -19,74 +19,20 @@
 package gcsstore
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
-	"net/url"
-	"regexp"
-	"strings"
 
 	"google.golang.org/api/option"
 	gcs "google.golang.org/api/storage/v1"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 )
 
 // Config configures a Store.
-type Config struct {
-	Bucket string
-	// Endpoint is the scheme and host of the store; "" is https://storage.googleapis.com.
-	Endpoint string
-	// Anonymous sends no credentials.
-	Anonymous bool
-	// StorageClass is the default for puts; "" uses the bucket's default.
-	StorageClass string
-}
-
-var bucketName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]+[a-z0-9]$`)
-
-// Validate reports all invalid settings as ErrInvalid.
-func (c Config) Validate() error {
-	var name error
-	if !bucketName.MatchString(c.Bucket) || strings.HasSuffix(c.Bucket, ".googleapis.com") {
-		name = errors.New("want gs://BUCKET/PREFIX, where BUCKET is a bucket's name, not a server: " +
-			"at least 3 lowercase letters, digits or -_. characters")
-	}
-	if err := errors.Join(name, c.checkEndpoint(), checkClass(c.StorageClass)); err != nil {
-		return fmt.Errorf("%w: %w", objectstore.ErrInvalid, err)
-	}
-	return nil
-}
-
-func (c Config) endpoint() string {
-	return cmp.Or(strings.TrimSuffix(c.Endpoint, "/"), "https://storage.googleapis.com")
-}
-
-func (c Config) checkEndpoint() error {
-	u, err := url.Parse(c.endpoint())
-	if err != nil || u.Host == "" || (c.endpoint() != "http://"+u.Host && c.endpoint() != "https://"+u.Host) {
-		return errors.New("endpoint: want http://host:port or https://host:port, without a path or credentials")
-	}
-	google := u.Scheme == "https" && strings.HasSuffix(u.Hostname(), ".googleapis.com")
-	loopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
-	if !google && !loopback && !c.Anonymous {
-		return errors.New("endpoint: credentials are sent only to https://*.googleapis.com and to loopback: " +
-			"add anonymous=true for an emulator")
-	}
-	return nil
-}
-
-func checkClass(class string) error {
-	if strings.EqualFold(class, "ARCHIVE") {
-		return errors.New("storage class ARCHIVE is not supported, because it bills every object for a year: " +
-			"use STANDARD, NEARLINE, COLDLINE or none")
-	}
-	return nil
-}
+type Config = cloudconfig.GCS
 
 // Store is a bucket.
 type Store struct {
@@ -105,7 +51,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("open gs bucket: %w", err)
 	}
 	client := newHTTPClient(cfg.Anonymous)
-	api, err := gcs.NewService(ctx, option.WithHTTPClient(client), option.WithEndpoint(cfg.endpoint()+"/storage/v1/"),
+	api, err := gcs.NewService(ctx, option.WithHTTPClient(client), option.WithEndpoint(cfg.BaseURL()+"/storage/v1/"),
 		option.WithLogger(slog.New(slog.DiscardHandler)))
 	if err != nil {
 		return nil, fmt.Errorf("open gs bucket: %w: %w", objectstore.ErrInvalid, err)

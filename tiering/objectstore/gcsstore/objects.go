@@ -16,6 +16,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
@@ -25,7 +26,7 @@ const deleteConcurrency = 16
 // newObject returns the metadata of an object to upload.
 func (s *Store) newObject(op, key string, opts objectstore.PutOptions) (*gcs.Object, error) {
 	class := opts.ChooseClass(s.cfg.StorageClass)
-	if err := checkClass(class); err != nil {
+	if err := cloudconfig.CheckGCSClass(class); err != nil {
 		return nil, objectstore.Fail(op, key, objectstore.ErrInvalid, err)
 	}
 	return &gcs.Object{Name: key, ContentType: "application/octet-stream", StorageClass: class}, nil

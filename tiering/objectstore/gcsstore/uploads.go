@@ -69,7 +69,7 @@ func (s *Store) StartUpload(ctx context.Context, key string, opts objectstore.Pu
 func (s *Store) sendUploadRequest(
 	ctx context.Context, method, query string, header http.Header, body io.Reader, size int64,
 ) (http.Header, []byte, error) {
-	target := s.cfg.endpoint() + "/upload/storage/v1/b/" + s.cfg.Bucket + "/o?" + query
+	target := s.cfg.BaseURL() + "/upload/storage/v1/b/" + s.cfg.Bucket + "/o?" + query
 	req, err := http.NewRequestWithContext(ctx, method, target, body)
 	if err != nil {
 		return nil, nil, err

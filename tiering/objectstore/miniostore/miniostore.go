@@ -20,6 +20,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
@@ -27,16 +28,7 @@ import (
 const crcHeader = "x-amz-checksum-crc32c"
 
 // Config configures a Store.
-type Config struct {
-	// Endpoint is host:port. Bucket is addressed in the path.
-	Endpoint, Bucket string
-	// Plain speaks HTTP instead of HTTPS.
-	Plain bool
-	// Region defaults to us-east-1, which single-region servers accept.
-	Region string
-	// StorageClass is the default for puts; "" uses the store's default.
-	StorageClass string
-}
+type Config = cloudconfig.MinIO
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {

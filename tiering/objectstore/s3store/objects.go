@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
@@ -27,9 +28,9 @@ func unsignedPayload(o *s3.Options) {
 // checksumHeaders returns the CRC32C or MD5 header value for c.
 func (s *Store) checksumHeaders(ctx context.Context, c objectstore.Content) (crc, sum *string, err error) {
 	switch s.cfg.Checksums {
-	case CRC32C:
+	case cloudconfig.CRC32C:
 		return aws.String(objectstore.FullSum(c.CRC32C).String()), nil, nil
-	case MD5:
+	case cloudconfig.MD5:
 		digest, err := c.SumMD5(ctx)
 		return nil, aws.String(base64.StdEncoding.EncodeToString(digest)), err
 	}
@@ -125,7 +126,7 @@ func contentError(ctx context.Context, op, key string, err error) error {
 func (s *Store) confirm(
 	ctx context.Context, op string, want objectstore.Want, info objectstore.Info,
 ) (objectstore.Info, error) {
-	if s.cfg.Checksums == MD5 { // a wrong one would have been refused
+	if s.cfg.Checksums == cloudconfig.MD5 { // a wrong one would have been refused
 		return info, nil
 	}
 	return objectstore.Confirm(ctx, s, op, want, info)
@@ -239,7 +240,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	if !ok || len(keys) == 0 {
 		return errs
 	}
-	if s.cfg.Checksums == CRC32C {
+	if s.cfg.Checksums == cloudconfig.CRC32C {
 		s.deleteMany(ctx, keys, errs)
 		return errs
 	}

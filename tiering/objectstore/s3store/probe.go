@@ -10,6 +10,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
@@ -73,7 +74,7 @@ func (s *Store) Versioned(ctx context.Context) (bool, error) {
 
 // PutDamaged implements objectstore.Prober.
 func (s *Store) PutDamaged(ctx context.Context, key string) error {
-	if s.cfg.Checksums == NoChecksums { // everything is read back, as the caller of Put sees
+	if s.cfg.Checksums == cloudconfig.NoChecksums { // everything is read back, as the caller of Put sees
 		c := objectstore.ContentOf([]byte("damaged"))
 		c.CRC32C ^= 1
 		_, err := s.Put(ctx, key, c, objectstore.PutOptions{})

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 	"github.com/malachilog/malachi/tiering/objectstore/s3store"
 )
@@ -15,17 +16,17 @@ import (
 func TestPutDamaged(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
-	for _, sums := range []s3store.Checksums{s3store.CRC32C, s3store.MD5, s3store.NoChecksums} {
+	for _, sums := range []cloudconfig.Checksums{cloudconfig.CRC32C, cloudconfig.MD5, cloudconfig.NoChecksums} {
 		b := open(t, g, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL, Checksums: sums})
 		err := b.PutDamaged(t.Context(), "o")
 		if !errors.Is(err, objectstore.ErrCorrupt) {
 			t.Errorf("%s: got %v, want ErrCorrupt", sums, err)
 		}
 		var e *objectstore.Error
-		if errors.As(err, &e) && (e.Status == 400) != (sums != s3store.NoChecksums) {
+		if errors.As(err, &e) && (e.Status == 400) != (sums != cloudconfig.NoChecksums) {
 			t.Errorf("%s: the store was not asked: %v", sums, err)
 		}
-		if sums == s3store.NoChecksums {
+		if sums == cloudconfig.NoChecksums {
 			continue
 		}
 		p.Add(objecttest.Fault{

@@ -13,8 +13,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
-	"strings"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -27,79 +25,13 @@ import (
 
 	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
-// Checksums selects how the store verifies uploads.
-type Checksums string
-
-// Checksum modes.
-const (
-	// CRC32C in a header of each put and part, kept by the store. The default.
-	CRC32C Checksums = "crc32c"
-	// MD5 in Content-MD5, for stores that know nothing newer. Costs a pass over the bytes. Deletes
-	// go one by one.
-	MD5 Checksums = "md5"
-	// NoChecksums sends none: everything is read back. Deletes go one by one.
-	NoChecksums Checksums = "none"
-)
-
 // Config configures a Store.
-type Config struct {
-	Bucket string
-	// Region; "" is that of the environment, or us-east-1 if there is an Endpoint.
-	Region string
-	// Endpoint is the URL of a store that is not Amazon's; "" is Amazon's for the region.
-	Endpoint string
-	// PathStyle puts the bucket into the path instead of the host's name.
-	PathStyle bool
-	// Checksums; "" is CRC32C.
-	Checksums Checksums
-	// SSE is "AES256", "aws:kms" or "aws:kms:dsse"; "" leaves it to the bucket. KMSKey is the key's
-	// id for the latter two, "" the default one.
-	SSE, KMSKey string
-	// StorageClass is the default for puts; "" uses the store's default.
-	StorageClass string
-}
-
-func isValidEndpoint(endpoint string) bool {
-	u, err := url.Parse(endpoint)
-	if err != nil {
-		return false
-	}
-	isHTTP := u.Scheme == "http" || u.Scheme == "https"
-	return isHTTP && u.Host != "" && u.User == nil
-}
-
-// Validate reports all invalid settings as ErrInvalid.
-func (c Config) Validate() error {
-	var errs []error
-	if c.Bucket == "" || strings.ContainsAny(c.Bucket, "/ ?#") {
-		errs = append(errs, fmt.Errorf("bucket %q: want a bucket's name", c.Bucket))
-	}
-	if c.Endpoint != "" && !isValidEndpoint(c.Endpoint) {
-		errs = append(errs, fmt.Errorf("endpoint: want http://host:port or https://host:port, without credentials"))
-	}
-	switch c.Checksums {
-	case "", CRC32C, MD5, NoChecksums:
-	default:
-		errs = append(errs, fmt.Errorf("checksums %q: want %s, %s or %s", c.Checksums, CRC32C, MD5, NoChecksums))
-	}
-	switch c.SSE {
-	case "", "AES256":
-		if c.KMSKey != "" {
-			errs = append(errs, errors.New("a KMS key needs sse aws:kms or aws:kms:dsse"))
-		}
-	case "aws:kms", "aws:kms:dsse":
-	default:
-		errs = append(errs, fmt.Errorf("sse %q: want AES256, aws:kms or aws:kms:dsse", c.SSE))
-	}
-	if len(errs) > 0 {
-		return fmt.Errorf("%w: %w", objectstore.ErrInvalid, errors.Join(errs...))
-	}
-	return nil
-}
+type Config = cloudconfig.S3
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {
@@ -126,7 +58,7 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		return nil, fmt.Errorf("open s3 bucket: %w", err)
 	}
 	if cfg.Checksums == "" {
-		cfg.Checksums = CRC32C
+		cfg.Checksums = cloudconfig.CRC32C
 	}
 	opts := []func(*config.LoadOptions) error{
 		config.WithHTTPClient(newHTTPClient()), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }),
@@ -173,7 +105,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		o.DisableLogOutputChecksumValidationSkipped = true
 	})
 	s.Uploads = multipart.Uploads{Client: uploads{s}}
-	if cfg.Checksums == CRC32C { // the signed header vouches for the payload, so the signature need not hash it
+	if cfg.Checksums == cloudconfig.CRC32C {
+		// The signed header vouches for the payload, so the signature need not hash it.
 		s.unsigned = []func(*s3.Options){unsignedPayload}
 	}
 	return s, nil

@@ -8,6 +8,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/credentials"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 	"github.com/malachilog/malachi/tiering/objectstore/s3store"
 )
@@ -32,10 +33,10 @@ func openWith(t testing.TB, cfg s3store.Config, g *objecttest.Gateway, creds aws
 
 func TestSuite(t *testing.T) {
 	g := objecttest.StartGateway(t)
-	for _, sums := range []s3store.Checksums{s3store.CRC32C, s3store.MD5, s3store.NoChecksums} {
+	for _, sums := range []cloudconfig.Checksums{cloudconfig.CRC32C, cloudconfig.MD5, cloudconfig.NoChecksums} {
 		t.Run(string(sums), func(t *testing.T) {
 			objecttest.Run(t, objecttest.Driver{
-				Small: sums != s3store.CRC32C, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
+				Small: sums != cloudconfig.CRC32C, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
 					return open(t, g, s3store.Config{Bucket: g.Bucket(t), Checksums: sums}), open(t, g, s3store.Config{
 						Bucket: "not-there", Checksums: sums,
 					})

@@ -19,6 +19,7 @@ import (
 	smithyhttp "github.com/aws/smithy-go/transport/http"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 	"github.com/malachilog/malachi/tiering/objectstore/retry"
 	"github.com/malachilog/malachi/tiering/objectstore/s3store"
@@ -32,21 +33,21 @@ func TestBounded(t *testing.T) {
 // Detection uses MD5 or a read-back.
 func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 	g := objecttest.StartGateway(t)
-	for _, sums := range []s3store.Checksums{s3store.MD5, s3store.NoChecksums} {
+	for _, sums := range []cloudconfig.Checksums{cloudconfig.MD5, cloudconfig.NoChecksums} {
 		p := objecttest.StartProxy(t, g.URL)
 		b := open(t, g, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL, Checksums: sums})
 		c := objectstore.ContentOf(objecttest.Bytes(10_000))
 		var shown atomic.Value
 		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Request: func(r *http.Request) {
 			shown.Store(r.Header.Clone())
-			if sums == s3store.NoChecksums {
+			if sums == cloudconfig.NoChecksums {
 				// The signature covers the payload, so corrupt it in a way that goes unnoticed in
 				// transit.
 				return
 			}
 			objecttest.FlipRequest(r)
 		}})
-		if sums == s3store.NoChecksums {
+		if sums == cloudconfig.NoChecksums {
 			p.Add(objecttest.Fault{
 				Match: objecttest.Method(http.MethodGet, ""), Reply: objecttest.Whole(objecttest.Flip),
 			})
@@ -60,7 +61,7 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 		}
 		h, _ := shown.Load().(http.Header)
 		if h.Get("X-Amz-Checksum-Crc32c") != "" || h.Get("X-Amz-Trailer") != "" ||
-			(h.Get("Content-Md5") != "") != (sums == s3store.MD5) {
+			(h.Get("Content-Md5") != "") != (sums == cloudconfig.MD5) {
 			t.Errorf("%s: sent %v", sums, h)
 		}
 	}

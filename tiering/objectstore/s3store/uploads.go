@@ -9,6 +9,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/cloudconfig"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
 )
 
@@ -25,7 +26,7 @@ func (u uploads) Start(ctx context.Context, key string, opts objectstore.PutOpti
 		Bucket: &u.s.cfg.Bucket, Key: &key, ContentType: aws.String("application/octet-stream"), StorageClass: class,
 		ServerSideEncryption: types.ServerSideEncryption(u.s.cfg.SSE), SSEKMSKeyId: optional(u.s.cfg.KMSKey),
 	}
-	if u.s.cfg.Checksums == CRC32C {
+	if u.s.cfg.Checksums == cloudconfig.CRC32C {
 		in.ChecksumAlgorithm = types.ChecksumAlgorithmCrc32c
 	}
 	out, err := u.s.client.CreateMultipartUpload(ctx, in)
@@ -85,7 +86,7 @@ func (u uploads) Complete(
 	list := make([]types.CompletedPart, len(parts))
 	for i, p := range parts {
 		list[i] = types.CompletedPart{PartNumber: aws.Int32(int32(p.Number)), ETag: aws.String(p.Tag)}
-		if u.s.cfg.Checksums == CRC32C && p.Sum.Kind == objectstore.Full {
+		if u.s.cfg.Checksums == cloudconfig.CRC32C && p.Sum.Kind == objectstore.Full {
 			list[i].ChecksumCRC32C = aws.String(p.Sum.String())
 		}
 	}

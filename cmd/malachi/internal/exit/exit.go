@@ -16,8 +16,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/host/keyfile"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -91,7 +91,7 @@ func Code(err error) int {
 		{ErrMaybeStored, Partly},
 		{ErrCheck, Check},
 		{storage.ErrDataDirRefused, DataDir},
-		{broker.ErrPortInUse, Other},
+		{machine.ErrPortInUse, Other},
 		{ErrInterrupted, Other},
 		{ErrNothingHere, NotFound},
 		{ErrDenied, Denied},

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
-	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -27,7 +27,7 @@ func TestExitCodes(t *testing.T) {
 	for want, errs := range map[int][]error{
 		0: {nil},
 		1: {
-			errors.New("x"), ErrInterrupted, fmt.Errorf("api: %w", broker.ErrPortInUse),
+			errors.New("x"), ErrInterrupted, fmt.Errorf("api: %w", machine.ErrPortInUse),
 			call(connect.CodeInternal, v1.Reason_INTERNAL), context.Canceled,
 		},
 		2: {

@@ -18,9 +18,12 @@ import (
 )
 
 // NewDoctor returns the doctor command.
-func NewDoctor(std terminal.Streams) *cobra.Command {
+func NewDoctor(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
+	examine := func(ctx context.Context, url string) ([]doctor.Finding, error) {
+		return examineBucket(ctx, buckets, url)
+	}
 	cmd := flags.Group("doctor", "Check a machine or bucket for problems",
-		newDoctorBucket(std, examineBucket), newDoctorLimits(std))
+		newDoctorBucket(std, examine), newDoctorLimits(std))
 	var config, data string
 	cmd.Long = `Check this machine's data directory, disk speed, clock, file limit and ports,
 the brokers in "join", and the bucket. It is safe to run next to a running
@@ -39,7 +42,7 @@ Exit code 8 means that a check failed.`
 		if err != nil {
 			return err
 		}
-		found := examineMachine(cmd.Context(), cfg, config != "")
+		found := examineMachine(cmd.Context(), buckets, cfg, config != "")
 		if cmd.Context().Err() != nil {
 			return exit.ErrInterrupted
 		}

@@ -47,7 +47,7 @@ type hostCheck struct {
 
 // examineMachine runs all checks for a broker with this configuration. It checks readiness only if
 // whole is set, meaning that cfg has the broker's real addresses.
-func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor.Finding {
+func examineMachine(ctx context.Context, buckets bucketurl.Opener, cfg broker.Config, whole bool) []doctor.Finding {
 	m := hostCheck{cfg: cfg.WithDefaults(), timeout: seedTimeout}
 	m.addFinding("build", doctor.OK, "%s/%s, data format %d, level %d",
 		runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel)
@@ -63,7 +63,7 @@ func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor
 	m.checkPorts()
 	m.checkSeeds(ctx)
 	if cfg.Bucket != "" {
-		found, err := examineBucket(ctx, cfg.Bucket)
+		found, err := examineBucket(ctx, buckets, cfg.Bucket)
 		if err != nil {
 			m.addFinding("bucket", doctor.Fault, "%v", err)
 		}
@@ -298,11 +298,11 @@ func (m *hostCheck) checkSeeds(ctx context.Context) {
 }
 
 // examineBucket runs the bucket checks. It returns objectstore.ErrInvalid for a malformed URL.
-func examineBucket(ctx context.Context, url string) (found []doctor.Finding, err error) {
+func examineBucket(ctx context.Context, buckets bucketurl.Opener, url string) (found []doctor.Finding, err error) {
 	if err := bucketurl.CheckSupported(url); err != nil {
 		return []doctor.Finding{{Check: "open", Level: doctor.Fault, Text: err.Error()}}, nil
 	}
-	b, err := bucketurl.Open(ctx, url)
+	b, err := buckets.Open(ctx, url)
 	switch {
 	case errors.Is(err, objectstore.ErrInvalid):
 		return nil, err

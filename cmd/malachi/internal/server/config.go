@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/host/keyfile"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 )
@@ -83,7 +84,7 @@ func (c serverConfig) environmentHint(fault string) string {
 
 // annotateStartError adds environmentHint to TLS file and port errors.
 func (c serverConfig) annotateStartError(err error) error {
-	if _, file := errors.AsType[*keyfile.Error](err); file || errors.Is(err, broker.ErrPortInUse) {
+	if _, file := errors.AsType[*keyfile.Error](err); file || errors.Is(err, machine.ErrPortInUse) {
 		if by := c.environmentHint(err.Error()); by != "" {
 			return fmt.Errorf("%w%s", err, by)
 		}

@@ -24,10 +24,12 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/broker/memory"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 type devFlags struct {
 	version                                     string // of this build
+	buckets                                     bucketurl.Opener
 	data, api, ops, readyFile, logLevel, bucket string
 	kafka, config                               string
 	nodes, zones                                int
@@ -40,8 +42,8 @@ type devFlags struct {
 // devNodesDir is the default directory with --nodes, separate from that of a single broker.
 const devNodesDir = "malachi-nodes"
 
-func newDev(std terminal.Streams, version string) *cobra.Command {
-	f := devFlags{version: version}
+func newDev(std terminal.Streams, version string, buckets bucketurl.Opener) *cobra.Command {
+	f := devFlags{version: version, buckets: buckets}
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local broker or cluster for development",
@@ -216,7 +218,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		return err
 	}
 	return launch{
-		cfg: cfg.Config, level: level, readyFile: f.readyFile,
+		cfg: cfg.Config, level: level, readyFile: f.readyFile, buckets: f.buckets,
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
 		greet:   func(b *broker.Broker) { f.printGreeting(b, std) },
 	}.run(ctx, std)

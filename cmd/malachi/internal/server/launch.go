@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 const readyPollInterval = 5 * time.Millisecond
@@ -25,6 +26,7 @@ const readyPollInterval = 5 * time.Millisecond
 // launch runs a broker in this process.
 type launch struct {
 	cfg       broker.Config
+	buckets   bucketurl.Opener
 	level     slog.Level
 	readyFile string
 	// restart returns the shell command that restarts the broker.
@@ -102,8 +104,8 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	}
 	b, err := broker.Open(ctx, l.cfg, broker.Deps{
 		Logger: log, ReloadRepairRate: l.reloadRepairRate, SkipStopWait: l.skipStopWait,
-		ReadReplicas: newReplicaReader(l.cfg.StatefulSet),
-		UnderTest:    os.Getenv("TEST_MALACHI_EXIT_ON_PANIC") != "",
+		ReadReplicas: newReplicaReader(l.cfg.StatefulSet), Buckets: l.buckets,
+		UnderTest: os.Getenv("TEST_MALACHI_EXIT_ON_PANIC") != "",
 	})
 	if err != nil {
 		if ctx.Err() != nil {

@@ -16,14 +16,15 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 // Commands returns the server and dev commands.
-func Commands(std terminal.Streams, version string) []*cobra.Command {
-	return []*cobra.Command{newServer(std, version), newDev(std, version)}
+func Commands(std terminal.Streams, version string, buckets bucketurl.Opener) []*cobra.Command {
+	return []*cobra.Command{newServer(std, version, buckets), newDev(std, version, buckets)}
 }
 
-func newServer(std terminal.Streams, version string) *cobra.Command {
+func newServer(std terminal.Streams, version string, buckets bucketurl.Opener) *cobra.Command {
 	var (
 		config, readyFile string
 		end, devBucket    string
@@ -77,7 +78,7 @@ are errors.`,
 			}
 		}
 		return cfg.annotateStartError(launch{
-			cfg: cfg.Config, level: cfg.logLevel, readyFile: readyFile,
+			cfg: cfg.Config, level: cfg.logLevel, readyFile: readyFile, buckets: buckets,
 			reloadRepairRate: watchRepairRate(config, os.Environ()),
 			restart:          func(b *broker.Broker) string { return serverRestartCommand(config, readyFile, b) },
 			greet: func(b *broker.Broker) {

@@ -1,4 +1,4 @@
-package bucketurl_test
+package drivers_test
 
 import (
 	"net/http"
@@ -7,8 +7,9 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest/azuretest"
 )
 
 type zeros struct{}
@@ -22,7 +23,7 @@ func (zeros) ReadAt(p []byte, _ int64) (int, error) {
 // that each takes, and returns the number of requests for each.
 func uploadSegments(t *testing.T, server, url string) (requests []int) {
 	p := objecttest.StartProxy(t, server)
-	b, err := bucketurl.Open(t.Context(), strings.Replace(url, server, p.URL, 1))
+	b, err := drivers.NewOpener().Open(t.Context(), strings.Replace(url, server, p.URL, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +69,7 @@ func TestSegmentUploadCostsNoMoreThanOnS3(t *testing.T) {
 		compare(t, g.URL, g.BucketURL(t))
 	})
 	t.Run("az", func(t *testing.T) {
-		a := objecttest.StartAzure(t)
+		a := azuretest.Start(t)
 		a.Environment(t)
 		compare(t, a.URL, a.BucketURL(t))
 	})

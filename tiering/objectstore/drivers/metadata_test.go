@@ -1,4 +1,4 @@
-package bucketurl_test
+package drivers_test
 
 import (
 	"net/http"
@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 )
 
 // Without credentials, neither driver sends a request in a test. The metadata service and the store
@@ -32,7 +32,7 @@ func TestTestsDoNotContactMetadataService(t *testing.T) {
 		"s3://bucket?path_style=true&endpoint=" + server.URL,
 		"minio://" + server.Listener.Addr().String() + "/bucket?tls=false",
 	} {
-		b, err := bucketurl.Open(t.Context(), url)
+		b, err := drivers.NewOpener().Open(t.Context(), url)
 		if err == nil {
 			defer b.Close()
 			_, err = b.Head(t.Context(), "o")

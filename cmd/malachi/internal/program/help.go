@@ -1,4 +1,4 @@
-package cli
+package program
 
 import (
 	"fmt"
@@ -71,8 +71,8 @@ func wrapWords(text string, width int) (lines []string) {
 	return lines
 }
 
-// formatExitCodes returns the paragraph on exit codes for the main help.
-func formatExitCodes() string {
+// FormatExitCodes returns the paragraph on exit codes for the main help.
+func FormatExitCodes() string {
 	var codes []string
 	for _, e := range exit.Meanings {
 		codes = append(codes, fmt.Sprintf("%d %s", e.Code, e.Text))

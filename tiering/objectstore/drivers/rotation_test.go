@@ -1,4 +1,4 @@
-package bucketurl_test
+package drivers_test
 
 import (
 	"errors"
@@ -11,8 +11,9 @@ import (
 
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
-	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/objectstore/drivers"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest/azuretest"
 )
 
 // mountSecret moves a variable into a file, and returns a function that replaces its value.
@@ -33,7 +34,7 @@ func mountSecret(t *testing.T, variable string) func(string) {
 func checkRotation(t *testing.T, url, variable string) {
 	right := os.Getenv(variable)
 	write := mountSecret(t, variable)
-	b, err := bucketurl.Open(t.Context(), url)
+	b, err := drivers.NewOpener().Open(t.Context(), url)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,7 +56,7 @@ func checkRotation(t *testing.T, url, variable string) {
 	if advice := doctor.Explain(err); !strings.HasPrefix(advice, variable+"_FILE") {
 		t.Errorf("the advice for an emptied file: %s", advice)
 	}
-	if _, err := bucketurl.Open(t.Context(), url); !errors.Is(err, objectstore.ErrInvalid) ||
+	if _, err := drivers.NewOpener().Open(t.Context(), url); !errors.Is(err, objectstore.ErrInvalid) ||
 		!strings.Contains(err.Error(), variable+"_FILE") {
 		t.Errorf("with an empty file: %v", err)
 	}
@@ -80,7 +81,7 @@ func TestAccessKeyRotatesInItsFiles(t *testing.T) {
 }
 
 func TestAzureKeyRotatesInItsFile(t *testing.T) {
-	a := objecttest.StartAzure(t)
+	a := azuretest.Start(t)
 	t.Setenv("AZURE_STORAGE_ACCOUNT", "")
 	t.Setenv("AZURE_STORAGE_KEY", a.Key)
 	const account = objecttest.AzureAccount
@@ -92,7 +93,8 @@ func TestHalfAnAccessKeyIsRefused(t *testing.T) {
 	defer server.Close()
 	t.Setenv("AWS_ACCESS_KEY_ID", "")
 	mountSecret(t, "AWS_SECRET_ACCESS_KEY")("dummy")
-	if _, err := bucketurl.Open(t.Context(), "s3://bkt?endpoint="+server.URL); !errors.Is(err, objectstore.ErrInvalid) {
+	_, err := drivers.NewOpener().Open(t.Context(), "s3://bkt?endpoint="+server.URL)
+	if !errors.Is(err, objectstore.ErrInvalid) {
 		t.Error(err)
 	}
 }
