@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/cluster/decommission"
 	"github.com/malachilog/malachi/services/cluster/zones"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/groups"
@@ -176,7 +175,6 @@ func (b *Broker) newRouter(zoneMap *zones.Map) *router.Router {
 		Peers:       b.net.peers,
 		AppendIf:    b.conditional.Append,
 		Cold:        b.tier.Buckets,
-		Level:       func() storage.Level { return b.cp.CachedState().Level },
 		Impaired:    b.isImpaired,
 		Near:        zoneMap.IsNear,
 		Damaged:     b.repair.Upkeep.Damaged,
@@ -222,20 +220,15 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		NewDecoder:      b.schemas.NewDecoder,
 		GetSchema:       b.schemas.GetSchema,
 		ObserveDecoding: b.telemetry.Decoded,
-		Level:           func() storage.Level { return b.cp.CachedState().Level },
-		CheckLevel: func(ctx context.Context, needs storage.Level) error {
-			return controlplane.CheckLevel(ctx, needs, b.cp.CachedState(), b.cp.ReadState)
-		},
-		Blocked: b.coord.Blocked,
-		Closing: b.closing,
-		Observe: b.telemetry.Fetched,
-		Tracer:  b.listTraceHooks().fetch,
+		Blocked:         b.coord.Blocked,
+		Closing:         b.closing,
+		Observe:         b.telemetry.Fetched,
+		Tracer:          b.listTraceHooks().fetch,
 	})
 	b.pages = pages
 	b.backEdges.pages.Bind(pages)
 	b.groups = groups.New(groups.Deps{
 		Records: b.cp, Fetch: pages, Logger: b.log, LastPollBytes: int(b.memory.LastPolls),
-		Level: func() storage.Level { return b.cp.CachedState().Level },
 		Await: b.backEdges.awaitTransactions,
 	})
 	b.autoresize = autoresize.New(autoresize.Config{Self: b.self, SplitAfter: b.cfg.SplitAfter}, autoresize.Deps{
@@ -268,7 +261,6 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		ZoneOf:        zoneMap.Of,
 		API:           b.apiURLOf,
 		Servers:       b.listAPIURLs,
-		Level:         func() storage.Level { return b.cp.CachedState().Level },
 		AdmitSpace:    b.space.Admit,
 		OpenInReserve: b.coord.OpenInReserve,
 		CheckQuorum:   b.checkQuorum,

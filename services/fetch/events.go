@@ -3,7 +3,6 @@ package fetch
 import (
 	"cmp"
 	"context"
-	"errors"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -17,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/storage"
 )
 
 // eventHeartbeat is below the idle timeouts of common proxies, which start at 30 seconds.
@@ -172,10 +170,6 @@ func (e *keysEventFeed) Request() any { return e.req }
 
 // Stream implements rpc.EventSource.
 func (e *keysEventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
-	// Older brokers refuse this URL with 400, whereas the status of a conflict would be 500.
-	if err := e.service.deps.CheckLevel(ctx, storage.LevelKeysFeeds); errors.Is(err, storage.ErrConflict) {
-		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "a feed of several keys: %s", storage.Text(err))
-	}
 	send := newEventSender(ctx, out)
 	return e.service.followKeys(ctx, e.req, func(m *v1.FollowResponse) error { return send(m.Page) })
 }

@@ -124,10 +124,6 @@ type Deps struct {
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string
 	Servers func() []string
-	// Level returns the cluster's feature level. It is required for requests with `key_cursor`.
-	Level func() storage.Level
-	// CheckLevel fails if the cluster is below a feature level. It is required for Follow.
-	CheckLevel func(context.Context, storage.Level) error
 	// Blocked returns the reason why a range is blocked, or "".
 	Blocked func(storage.RangeID) string
 	// Closing is closed when the broker drains: waits and streams end.
@@ -210,7 +206,7 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	if r.Filter, err = parseFilter(req.GetFilter()); err != nil {
 		return r, err
 	}
-	r.scope, err = s.parseKeyScope(r.Filter, req.GetKeyCursor())
+	r.scope, err = parseKeyScope(r.Filter, req.GetKeyCursor())
 	return r, err
 }
 

@@ -31,9 +31,6 @@ func (s *Service) Follow(
 
 // followKeys is Follow for any protocol.
 func (s *Service) followKeys(ctx context.Context, req *v1.FollowRequest, send func(*v1.FollowResponse) error) error {
-	if err := s.deps.CheckLevel(ctx, storage.LevelKeysFeeds); err != nil {
-		return fmt.Errorf("a feed of several keys: %w", err)
-	}
 	keys, err := s.parseKeys(ctx, req)
 	if err != nil {
 		return err
@@ -85,7 +82,7 @@ func (s *Service) parseKeys(ctx context.Context, req *v1.FollowRequest) (keys []
 		if same >= 0 {
 			return nil, invalid("keys %d and %d are the same: name each key once", same, i)
 		}
-		r.isStream, r.scope.converts = true, true // whatever the cached level is
+		r.isStream, r.scope.converts = true, true
 		selector, _ := window.SelectorOf(r.Filter)
 		keys = append(keys, &followedKey{index: int32(i), req: r, selector: selector, isNew: true, isBehind: true})
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -23,11 +22,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func allowKeysFeeds(s *Service) {
-	s.deps.Level = func() storage.Level { return storage.LevelKeysFeeds }
-	s.deps.CheckLevel = func(context.Context, storage.Level) error { return nil }
-}
-
 func followRequest(cursor string, keys ...string) *v1.FollowRequest {
 	req := &v1.FollowRequest{Topic: "t", Cursor: cursor}
 	for _, key := range keys {
@@ -38,7 +32,6 @@ func followRequest(cursor string, keys ...string) *v1.FollowRequest {
 
 // followKeys returns a stream that lasts until stop is called.
 func (l *liveLog) followKeys(req *v1.FollowRequest) (_ *follower, stop func()) {
-	allowKeysFeeds(l.s)
 	f := &follower{}
 	ctx, cancel := context.WithCancel(l.t.Context())
 	ctx, ticket, err := admission.New(admission.Config{}, admission.Deps{Gate: f}).
@@ -129,7 +122,6 @@ func TestFeedOfSeveralKeysReadsEveryRecordOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		rapid.SyncTest(rt, func(rt *rapid.T) {
 			s, k := newKeyedTopic(t, rapid.IntRange(1, 2).Draw(rt, "ranges"))
-			allowKeysFeeds(s)
 			written, cursor := map[string][]string{}, ""
 			due, got := map[string]int{}, map[string][]string{} // of the keys in the cursor
 			follow := func(keys []string, last, pages int) {
@@ -186,7 +178,6 @@ func TestFeedOfSeveralKeysReadsEveryRecordOnce(t *testing.T) {
 func TestBlockedRangeHoldsUpNoOtherKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, k := newKeyedTopic(t, 256)
-		allowKeysFeeds(s)
 		k.write("a", "1")
 		k.write("b", "2")
 		k.onlyAsks = k.findOwner("b")
@@ -203,7 +194,6 @@ func TestBlockedRangeHoldsUpNoOtherKey(t *testing.T) {
 
 func TestInvalidFeedsOfSeveralKeysAreRefused(t *testing.T) {
 	s, _ := newKeyedTopic(t, 1)
-	allowKeysFeeds(s)
 	edit := func(change func(*v1.FollowRequest)) *v1.FollowRequest {
 		req := followRequest("", "a")
 		change(req)
@@ -236,7 +226,6 @@ func TestEventsOfSeveralKeysResumeWithAnyOfThem(t *testing.T) {
 	inv.Covers(t, "INV-E1")
 	synctest.Test(t, func(t *testing.T) {
 		s, k := newKeyedTopic(t, 2)
-		allowKeysFeeds(s)
 		lastID := ""
 		for i, step := range []struct{ query, want string }{
 			{"key=a", "a0"}, {"key=a&key=b&last=1", "a1 b1"}, {"key=b&last=5", "b2"},
@@ -256,7 +245,6 @@ func TestSearchOfAnAddedKeyHoldsUpNoOtherKey(t *testing.T) {
 	inv.Covers(t, "INV-E3")
 	synctest.Test(t, func(t *testing.T) {
 		s, k := newKeyedTopic(t, 256)
-		allowKeysFeeds(s)
 		ctx, cancel := context.WithCancel(t.Context())
 		var cursor, got string
 		receive := func(m *v1.FollowResponse) error {
@@ -278,7 +266,6 @@ func TestSearchOfAnAddedKeyHoldsUpNoOtherKey(t *testing.T) {
 func TestFeedWhoseKeysAreAllBlockedSendsNoPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, k := newKeyedTopic(t, 256)
-		allowKeysFeeds(s)
 		k.onlyAsks = k.findOwner("other")
 		began := time.Now()
 		err := s.followKeys(t.Context(), followRequest("", "a", "b", "c"), func(m *v1.FollowResponse) error {
@@ -296,7 +283,6 @@ func TestKeysWaitOnlyOnceForASealThatDoesNotCome(t *testing.T) {
 	for _, req := range []*v1.FollowRequest{fromLatest, fromLast} {
 		synctest.Test(t, func(t *testing.T) {
 			s, k := newKeyedTopic(t, 256)
-			allowKeysFeeds(s)
 			s.deps.Replicas = fencedReplicas{k}
 			began := time.Now()
 			err := s.followKeys(t.Context(), req, func(*v1.FollowResponse) error { return nil })
@@ -312,13 +298,4 @@ type fencedReplicas struct{ Replicas }
 
 func (fencedReplicas) Latest(context.Context, *metadata.Segment) (storage.End, error) {
 	return 0, storage.ErrStaleRoute
-}
-
-func TestEventsOfSeveralKeysAreABadRequestBelowTheirLevel(t *testing.T) {
-	s, _ := newKeyedTopic(t, 1)
-	s.deps.CheckLevel = func(context.Context, storage.Level) error { return storage.ErrConflict }
-	err := (&keysEventFeed{s, followRequest("", "a", "b")}).Stream(t.Context(), nil)
-	if got := rpc.ChooseHTTPStatus(http.Header{}, err); got != http.StatusBadRequest {
-		t.Errorf("got the status %d for %v, want 400", got, err)
-	}
 }

@@ -22,11 +22,9 @@ var errOtherKey = fmt.Errorf("the cursor belongs to another key: keep a separate
 	frontier.ErrMalformed)
 
 // parseKeyScope returns the scope of a read. f may be nil.
-func (s *Service) parseKeyScope(f *filter.Filter, wantsKeyCursor bool) (keyScope, error) {
+func parseKeyScope(f *filter.Filter, wantsKeyCursor bool) (keyScope, error) {
 	if f.HasKey() {
-		// Below the level, the caller could take the cursor to a broker that refuses it.
-		converts := wantsKeyCursor && s.deps.Level() >= storage.LevelKeyCursors
-		return keyScope{key: new(storage.PositionOfKey(f.Key)), converts: converts}, nil
+		return keyScope{key: new(storage.PositionOfKey(f.Key)), converts: wantsKeyCursor}, nil
 	}
 	if wantsKeyCursor {
 		return keyScope{}, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "key_cursor needs filter.key")

@@ -33,7 +33,6 @@ func newKeyedTopic(t *testing.T, ranges int) (*Service, *keyedTopic) {
 	s, slow := newSlowTopic(t, ranges, 0, 0)
 	k := &keyedTopic{fakes: slow.fakes, t: t, logs: map[storage.RangeID][]reader.Batch{}, clock: 1}
 	s.deps.Replicas = k
-	s.deps.Level = func() storage.Level { return storage.LevelKeyCursors }
 	return s, k
 }
 
@@ -303,16 +302,13 @@ func TestKeyCursorIsRefusedForAnyOtherRead(t *testing.T) {
 	}
 }
 
-func TestKeyCursorsAreIssuedOnlyOnRequestAndAtTheirLevel(t *testing.T) {
+func TestKeyCursorsAreIssuedOnlyOnRequest(t *testing.T) {
 	s, k := newKeyedTopic(t, 4)
-	for level, asks := range map[storage.Level]bool{storage.LevelKeyCursors - 1: true, storage.LevelKeyCursors: false} {
-		s.deps.Level = func() storage.Level { return level }
-		page, _ := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Filter: filterByKey("a"), KeyCursor: asks})
-		last, _ := s.ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t", Filter: filterByKey("a"), KeyCursor: asks})
-		for _, cursor := range []string{page.GetCursor(), last.GetCursor(), last.GetStartCursor()} {
-			if _, err := frontier.Parse(cursor, k.topic.UID); err != nil {
-				t.Errorf("level %d: %v", level, err)
-			}
+	page, _ := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Filter: filterByKey("a")})
+	last, _ := s.ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t", Filter: filterByKey("a")})
+	for _, cursor := range []string{page.GetCursor(), last.GetCursor(), last.GetStartCursor()} {
+		if _, err := frontier.Parse(cursor, k.topic.UID); err != nil {
+			t.Errorf("got %q, want a cursor of the whole topic: %v", cursor, err)
 		}
 	}
 }

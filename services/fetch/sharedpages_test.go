@@ -113,7 +113,6 @@ func TestSharedPagesEndWithAPurgeOrTheirLifetime(t *testing.T) {
 func TestEventsOfOneKeyAreCompleteForEachFeed(t *testing.T) {
 	withLiveLog(t, 0, func(t *testing.T, l *liveLog) {
 		queries := []string{"key=ann", "key=ann", "key=ann", "key=ann&encoding=data", "key=ann&encoding=data"}
-		l.change(func() { l.s.deps.Level = func() storage.Level { return storage.CurrentLevel } })
 		var clients sync.WaitGroup
 		for _, query := range queries {
 			clients.Go(func() {

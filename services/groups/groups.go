@@ -68,8 +68,6 @@ type Deps struct {
 	Fetch   *fetch.Service
 	// Await is transaction.Coordinator.Await.
 	Await func(context.Context, transaction.Barrier) error
-	// Level returns the cached feature level.
-	Level func() storage.Level
 	// LastPollBytes is the memory for the results of members' last polls, or 0 for the default.
 	LastPollBytes int
 	Logger        *slog.Logger

@@ -46,7 +46,7 @@ func newCluster(t testing.TB, ranges int) (*cluster, *Service) {
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: topic, Name: "orders", InitialRanges: ranges, Time: 1})
 	return c, New(Deps{
 		Records: c, Fetch: fetch.New(fetch.Deps{Topics: c}), Logger: slog.New(slog.DiscardHandler),
-		Now: func() time.Time { return c.now }, Level: func() storage.Level { return storage.CurrentLevel },
+		Now: func() time.Time { return c.now },
 	})
 }
 

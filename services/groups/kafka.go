@@ -129,8 +129,8 @@ func measureGroup(t *metadata.Topic, g *group.Group, ends wire.Ends) *lagReport 
 
 // awaitsKafka reports whether g, which may be nil, is no Kafka group yet, but gives Kafka consumers
 // their offsets.
-func (s *Service) awaitsKafka(t *metadata.Topic, g *group.Group) bool {
-	return g.IsUnjoined() && t.Partitions.Count > 0 && s.deps.Level() >= storage.LevelUnjoinedGroups
+func awaitsKafka(t *metadata.Topic, g *group.Group) bool {
+	return g.IsUnjoined() && t.Partitions.Count > 0
 }
 
 // checkStopped fails if a Kafka group has consumers of the topic.
@@ -189,7 +189,7 @@ func (s *Service) resetPartitions(
 	_, g, err := s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup())
 	switch {
 	case err != nil:
-	case g == nil || s.awaitsKafka(t, g): // the names of Kafka groups are cluster-wide
+	case g == nil || awaitsKafka(t, g): // the names of Kafka groups are cluster-wide
 		err = admission.From(ctx).Require(ctx, access.Need{
 			Actions: []access.Action{access.Group, access.GroupRead}, Name: access.EscapeGroup(req.GetGroup()),
 		})
@@ -204,7 +204,7 @@ func (s *Service) resetPartitions(
 		return nil, err
 	}
 	change := group.Change{Kind: group.Store, Offsets: offsets}
-	if g, err = group.Apply(t.ShowToKafka(g, s.deps.Level()), &change, metadata.Lineage{Topic: t}); err != nil {
+	if g, err = group.Apply(t.ShowToKafka(g, storage.FloorLevel), &change, metadata.Lineage{Topic: t}); err != nil {
 		return nil, err
 	}
 	record := s.deps.Records.CachedKafkaGroup(req.GetGroup())

@@ -226,7 +226,7 @@ func (s *Service) planReset(
 // DeleteGroup deletes a group and its position.
 func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
-	isKafka := g.IsKafka() || s.awaitsKafka(t, g)
+	isKafka := g.IsKafka() || awaitsKafka(t, g)
 	if isKafka && !req.GetForce() {
 		err = s.checkStopped(ctx, t.Name, req.GetGroup())
 	} else if err == nil && g == nil {

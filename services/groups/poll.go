@@ -152,7 +152,7 @@ func (s *Service) commitAndRead(
 	ctx context.Context, m *member, req *v1.PollRequest, cursors pollCursors, page *v1.FetchRequest, part fetch.Part,
 ) (*v1.PollResponse, error) {
 	read, arrived := cursors.read, s.deps.Now()
-	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived.UnixMilli())
+	isSlow := !read.Pace.IsPrompt(arrived.UnixMilli())
 	m.pace = s.paces.measure(m, read, arrived)
 	crowded, err := parseCrowded(req.GetCrowded())
 	if err != nil {
@@ -184,7 +184,7 @@ func (s *Service) commitAndRead(
 	if plan.NeedsNewCursor(read) {
 		return s.emptyPollResponse(m, &plan)
 	}
-	if s.isPaced() && page.GetMaxRecords() == 0 {
+	if page.GetMaxRecords() == 0 {
 		if m.pace.Limit == 0 {
 			m.pace, m.inheritsPace = s.paces.inherit(m), true
 		}
@@ -213,8 +213,6 @@ func parseCrowded(list []*v1.KeySlice) (map[storage.Slice]bool, error) {
 	}
 	return crowded, nil
 }
-
-func (s *Service) isPaced() bool { return s.deps.Level() >= storage.LevelPacedPolls }
 
 // emptyPollResponse returns an empty page whose cursor reflects the member's new assignment.
 func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollResponse, error) {
@@ -317,9 +315,6 @@ func (s *Service) fetchPlanned(
 	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, part fetch.Part,
 ) (*v1.FetchResponse, error) {
 	part.Cursor = func(f frontier.Frontier, records int) (string, error) {
-		if !s.isPaced() {
-			return encodeMemberCursor(m, plan, f, group.Pace{})
-		}
 		if m.inheritsPace && records > 0 {
 			s.paces.forget(m)
 		}

@@ -6,14 +6,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/services/api/admission"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -147,8 +145,7 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 	if err := FindAuthor(ctx, j.ticket).signRequest(j.req); err != nil {
 		return err
 	}
-	scope := j.ticket.ProducerScope()
-	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= storage.LevelScopedProducers {
+	if scope := j.ticket.ProducerScope(); scope != "" && !j.req.BrokerNamed {
 		j.req.scope = scope
 	}
 	j.topic, err = s.findWritable(ctx, topic)
@@ -254,7 +251,7 @@ func (j *job) followName(ctx context.Context) error {
 		return err
 	case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
-	case t.UID == j.topic.UID: // a broker of an older version reports a cache miss this way
+	case t.UID == j.topic.UID: // nor may a topic that still exists get its stored records again
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
 	case t.IsMirror():
 		return t.CheckNotMirror()
@@ -290,7 +287,7 @@ func (s *Service) prepareWrites(
 	if err = s.findResends(ctx, ticket, t, req, writes); err != nil {
 		return "", err
 	}
-	if err = s.checkFeatures(ctx, t, req, writes); err == nil {
+	if err = s.prepareCondition(ctx, t, req.conditional); err == nil {
 		warning, err = s.placeWrites(ctx, ticket, t, req, writes)
 		err = req.doubtRefusal(t, err)
 	}
@@ -328,37 +325,18 @@ func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, t
 	return nil
 }
 
-// checkFeatures refuses a request that needs a higher feature level or another policy.
-func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Request, writes []*write) error {
-	if req.Transcoded != nil {
-		return s.requireLevel(ctx, storage.LevelKafkaProducers)
-	}
-	if slices.ContainsFunc(writes, func(w *write) bool { return w.header.Version > 1 }) {
-		if err := s.requireLevel(ctx, storage.LevelBatchV2); err != nil {
-			return fmt.Errorf("write a tombstone or a null header value: %w", err)
-		}
-	}
-	if req.conditional == nil {
+// prepareCondition refuses a condition that the topic cannot check. cond may be nil.
+func (s *Service) prepareCondition(ctx context.Context, t *metadata.Topic, cond *conditional) error {
+	if cond == nil {
 		return nil
-	}
-	level := storage.LevelConditionalAppends
-	if t.IsPinned() { // an older primary does not look for the key in pinned batches
-		level = storage.LevelPartitioners
-	}
-	if err := s.requireLevel(ctx, level); err != nil {
-		return fmt.Errorf("conditional append: %w", err)
 	}
 	if err := s.requireKeyIndex(ctx, t); err != nil {
 		return err
 	}
-	if err := s.readTrims(ctx, t, req.conditional); err != nil {
+	if err := s.readTrims(ctx, t, cond); err != nil {
 		return err
 	}
-	return s.requireOnePlace(ctx, t, req.conditional)
-}
-
-func (s *Service) requireLevel(ctx context.Context, level storage.Level) error {
-	return controlplane.CheckLevel(ctx, level, s.deps.Cluster.CachedState(), s.deps.Cluster.ReadState)
+	return s.requireOnePlace(ctx, t, cond)
 }
 
 // CheckTopic returns the error that Append would return for a missing or read-only topic.

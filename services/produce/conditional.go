@@ -2,7 +2,6 @@ package produce
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -116,7 +114,7 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 // elastic range seals that segment first.
 func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *conditional) (err error) {
 	cond.current = t
-	if t.IsPinned() && s.deps.Cluster.CachedState().Level >= storage.LevelExactTrims {
+	if t.IsPinned() {
 		cond.current, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}
 	return err
@@ -189,19 +187,12 @@ func (s *Service) requireKeyIndex(ctx context.Context, t *metadata.Topic) error 
 	if err != nil {
 		return err
 	}
-	p, exists := state.PolicyOf(t)
-	if p.KeyIndex {
+	if p, _ := state.PolicyOf(t); p.KeyIndex {
 		return nil
 	}
-	policy := cmp.Or(t.Policy, root.DefaultPolicy)
-	command := "policy update " + policy + " --key-index on"
-	if state.Level >= storage.LevelKafka44Settings {
-		command = "topic override " + t.Name + " key.index=true"
-	} else if !exists {
-		command = "policy create " + policy + " --key-index on"
-	}
 	return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
-		"a conditional append needs the key index, which is off for topic %s: run `malachi %s`", t.Name, command)
+		"a conditional append needs the key index, which is off for topic %s: "+
+			"run `malachi topic override %[1]s key.index=true`", t.Name)
 }
 
 // appendIf makes one attempt at the segment of a write, and waits for the result.

@@ -24,17 +24,13 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// staleCluster has a cache that knows neither its level nor its policy.
-type staleCluster struct {
-	level    storage.Level
-	keyIndex bool
-}
+// staleCluster has a cache that does not know its policy.
+type staleCluster struct{ keyIndex bool }
 
-func (staleCluster) CachedState() *root.State { return &root.State{Level: storage.FirstLevel} }
+func (staleCluster) CachedState() *root.State { return &root.State{} }
 
 func (c staleCluster) ReadState(context.Context) (*root.State, error) {
 	return &root.State{
-		Level:    c.level,
 		Policies: []root.NamedPolicy{{Name: root.DefaultPolicy, Policy: root.Policy{KeyIndex: c.keyIndex}}},
 	}, nil
 }
@@ -84,7 +80,7 @@ func TestIncompleteLookupIsNeverAbsent(t *testing.T) {
 		"RANGE_BLOCKED":    {{HasOlder: true}, lost},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := newConditionalService(t, staleCluster{11, true}, pages...)
+			s := newConditionalService(t, staleCluster{true}, pages...)
 			if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); nameOutcome(err) != want {
 				t.Errorf("got %v, want %s", err, want)
 			}
@@ -104,13 +100,8 @@ func (s staleTopics) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error
 	return s.cached, nil
 }
 
-type currentLevel struct{ staleCluster }
-
-func (currentLevel) CachedState() *root.State { return &root.State{Level: storage.CurrentLevel} }
-
 func TestConditionKnowsATrimThatTheCacheLacks(t *testing.T) {
-	cluster := staleCluster{storage.CurrentLevel, true}
-	s := newConditionalService(t, cluster, &v1.ReadLastResponse{})
+	s := newConditionalService(t, staleCluster{true}, &v1.ReadLastResponse{})
 	w := s.deps.Topics.(*world)
 	w.must(&metadata.ReplaceRanges{
 		TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{w.rangeAt(0)}, Partitions: new(uint32(1)),
@@ -120,7 +111,7 @@ func TestConditionKnowsATrimThatTheCacheLacks(t *testing.T) {
 	}
 	before, _ := w.CachedTopic("t")
 	w.must(&metadata.TrimRange{TopicName: "t", Range: before.Owners()[0].ID, Before: 1})
-	s.deps.Topics, s.deps.Cluster = staleTopics{w, before}, currentLevel{cluster}
+	s.deps.Topics = staleTopics{w, before}
 	var trimmed uint64
 	s.deps.AppendIf = func(
 		_ context.Context, _ *metadata.Segment, req *intrav1.AppendIfRequest,
@@ -148,7 +139,7 @@ func (c indexedCluster) CachedState() *root.State {
 }
 
 func TestConditionInAnElasticTopicReadsNoMetadata(t *testing.T) {
-	cluster := staleCluster{storage.CurrentLevel, true}
+	cluster := staleCluster{true}
 	s := newConditionalService(t, cluster, &v1.ReadLastResponse{})
 	s.deps.Topics, s.deps.Cluster = leaderless{s.deps.Topics.(*world)}, indexedCluster{cluster}
 	if _, err := s.ProduceIf(t.Context(), newIfAbsent([]byte("k"))); err != nil {
@@ -178,7 +169,7 @@ func TestLongLookupEndsWithItsCause(t *testing.T) {
 		{nil, 2500 * time.Millisecond, 3, "deadline"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s, pages := newConditionalService(t, staleCluster{11, true}), 0
+			s, pages := newConditionalService(t, staleCluster{true}), 0
 			s.deps.ReadLast = func(ctx context.Context, _ *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
 				pages++
 				<-time.After(time.Second)
@@ -201,7 +192,7 @@ func TestLongLookupEndsWithItsCause(t *testing.T) {
 func TestRetryOfAForgottenProducerIsNotRefusedByItsOwnRecord(t *testing.T) {
 	page, req := &v1.ReadLastResponse{}, newIfAbsent([]byte("k"), []byte("k"))
 	req.Producer = "a-forgotten-producer"
-	s := newConditionalService(t, staleCluster{11, true}, page, page, page)
+	s := newConditionalService(t, staleCluster{true}, page, page, page)
 	first, err := s.ProduceIf(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
@@ -227,7 +218,7 @@ func TestRetryOfAForgottenProducerFindsItsRecordBehindNewerOnes(t *testing.T) {
 		for _, id := range newestFirst {
 			pages = append(pages, &v1.ReadLastResponse{HasOlder: true, Records: []*v1.FetchedRecord{{Id: id}}})
 		}
-		return newConditionalService(t, staleCluster{11, true}, pages...).ProduceIf(t.Context(), req)
+		return newConditionalService(t, staleCluster{true}, pages...).ProduceIf(t.Context(), req)
 	}
 	first, err := send(named)
 	if err != nil {
@@ -244,7 +235,7 @@ func TestRetryOfAForgottenProducerFindsItsRecordBehindNewerOnes(t *testing.T) {
 
 func TestRetryOfIfAbsentReadsOnlyTheOldestRecord(t *testing.T) {
 	inv.Covers(t, "INV-K2")
-	s := newConditionalService(t, staleCluster{11, true})
+	s := newConditionalService(t, staleCluster{true})
 	var oldest []byte
 	s.deps.AppendIf = func(
 		_ context.Context, _ *metadata.Segment, req *intrav1.AppendIfRequest,
@@ -280,7 +271,7 @@ func TestRetryOfIfAbsentReadsOnlyTheOldestRecord(t *testing.T) {
 }
 
 func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
-	k, ready := []byte("k"), staleCluster{11, true}
+	k, ready := []byte("k"), staleCluster{true}
 	ifLast := func(id string) *v1.ProduceIfRequest {
 		return &v1.ProduceIfRequest{Condition: &v1.ProduceIfRequest_IfLastId{IfLastId: id}}
 	}
@@ -289,9 +280,7 @@ func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
 		req            *v1.ProduceIfRequest
 		reason, advice string
 	}{
-		{staleCluster{10, true}, newIfAbsent(k), "CONFLICT", "malachi cluster level 11"},
-		{staleCluster{11, false}, newIfAbsent(k), "CONFLICT", "malachi policy update default --key-index on"},
-		{staleCluster{21, false}, newIfAbsent(k), "CONFLICT", "key.index=true"},
+		{staleCluster{false}, newIfAbsent(k), "CONFLICT", "key.index=true"},
 		{ready, newIfAbsent(k, []byte("other")), "INVALID_RECORD", "one request per key"},
 		{ready, newIfAbsent([]byte{}, nil), "INVALID_RECORD", "needs a key"},
 		{ready, newIfAbsent(), "INVALID_ARGUMENT", "no records"},
@@ -308,7 +297,7 @@ func TestInvalidProduceIfSaysWhatToDo(t *testing.T) {
 	}
 }
 
-func TestTombstonesNeedTheLevelAndNoValue(t *testing.T) {
+func TestTombstonesNeedNoValue(t *testing.T) {
 	k := []byte("k")
 	key, marker := rpc.Payload(k, v1.Encoding_DATA), batch.Record{Key: k, Tombstone: true, Erase: true}
 	encode := func(r batch.Record) Request {
@@ -319,21 +308,18 @@ func TestTombstonesNeedTheLevelAndNoValue(t *testing.T) {
 		return Request{Batches: [][]byte{b.write.data}}
 	}
 	for i, c := range []struct {
-		level storage.Level
-		req   Request
-		want  string
+		req  Request
+		want string
 	}{
-		{11, Request{Records: protoRecords{{Key: key, Tombstone: true}}}, "ok"},
-		{10, Request{Records: protoRecords{{Key: key, Tombstone: true}}}, "CONFLICT"},
-		{11, Request{Records: protoRecords{{Tombstone: true}}}, "ok"},
-		{11, Request{Records: protoRecords{{Key: key, Value: key, Tombstone: true}}}, "INVALID_RECORD"},
-		{11, encode(batch.Record{Key: k, Tombstone: true}), "ok"},
-		{10, encode(batch.Record{Key: k, Tombstone: true}), "CONFLICT"},
-		{11, encode(batch.Record{Tombstone: true}), "ok"},
-		{11, encode(batch.Record{Headers: []batch.RecordHeader{{Key: k, Null: true}}}), "ok"},
-		{11, encode(marker), "INVALID_BATCH"},
+		{Request{Records: protoRecords{{Key: key, Tombstone: true}}}, "ok"},
+		{Request{Records: protoRecords{{Tombstone: true}}}, "ok"},
+		{Request{Records: protoRecords{{Key: key, Value: key, Tombstone: true}}}, "INVALID_RECORD"},
+		{encode(batch.Record{Key: k, Tombstone: true}), "ok"},
+		{encode(batch.Record{Tombstone: true}), "ok"},
+		{encode(batch.Record{Headers: []batch.RecordHeader{{Key: k, Null: true}}}), "ok"},
+		{encode(marker), "INVALID_BATCH"},
 	} {
-		s := newConditionalService(t, staleCluster{level: c.level})
+		s := newConditionalService(t, staleCluster{})
 		if _, err := s.Append(t.Context(), admission.Internal(), "t", c.req); nameOutcome(err) != c.want {
 			t.Errorf("case %d: got %v, want %s", i, err, c.want)
 		}

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -123,7 +122,7 @@ func (s *Service) mayWait(item *Item) bool {
 	case !cached || t.IsMirror() || s.isValidated(t) || s.mayBeOversized(t, item):
 		return true
 	case item.Transcoded != nil:
-		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)
+		return s.isJustConverted(t)
 	}
 	return slices.ContainsFunc(item.Batches, func(b []byte) bool {
 		h, err := batch.ParseHeader(b)
@@ -135,8 +134,7 @@ func (s *Service) mayWait(item *Item) bool {
 // first marks the keys of a partitioned topic can delay the other items.
 func (s *Service) mayWaitForPlacement(t *metadata.Topic, h *batch.Header) bool {
 	if h.Pinned { // it deletes no key elsewhere, and a retry of it has the same partition
-		isUnknown := int(numberOf(h)) >= t.Partitions.Count
-		return isUnknown || s.deps.Cluster.CachedState().Level < storage.LevelPartitioners
+		return int(numberOf(h)) >= t.Partitions.Count
 	}
 	mayHaveTombstones := h.Version > 1
 	mayBeResent := s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)

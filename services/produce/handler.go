@@ -94,6 +94,7 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	}
 	out := &v1.GetRoutesResponse{
 		TopicUid: t.UID.String(), MetaVersion: t.MetaVersion, KafkaPartitions: int32(t.Partitions.Count),
+		Level: uint32(s.deps.Cluster.CachedState().Level),
 	}
 	limit, err := s.FindRecordLimit(ctx, t.Name, req.GetConfirmLimit())
 	if err != nil {
@@ -102,9 +103,6 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	out.RecordMaxBytes = int32(limit)
 	if s.deps.Servers != nil {
 		out.Servers = s.deps.Servers()
-	}
-	if s.deps.Level != nil {
-		out.Level = uint32(s.deps.Level())
 	}
 	zone := admission.From(ctx).Zone()
 	if zone == "" && t.Partitions.Count > 0 && t.Partitions.Partitioner != partition.XXHash {

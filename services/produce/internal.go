@@ -16,7 +16,7 @@ import (
 )
 
 // AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,
-// and returns its location. The caller checks the grant and the feature level.
+// and returns its location. The caller checks the grant.
 func (s *Service) AppendMarker(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
 ) (storage.RangeID, storage.Offset, error) {

@@ -81,7 +81,7 @@ func (s *Service) NewKeyCheck(t *metadata.Topic, now storage.Time) partition.Che
 }
 
 // NoteMisfits marks a topic with the partitioners that its keys contradict, which may be none. It
-// never fails: below storage.LevelMisfits, and during an outage, only this broker remembers them.
+// never fails: during an outage, only this broker remembers them.
 func (s *Service) NoteMisfits(ctx context.Context, t *metadata.Topic, found partition.Misfits) {
 	found |= s.observe(t).Misfits
 	if found == t.Partitions.Misfits {
@@ -92,7 +92,7 @@ func (s *Service) NoteMisfits(ctx context.Context, t *metadata.Topic, found part
 	if isNew && s.observe(t).HasMisplacedKeys() {
 		s.warn(ctx, t, s.describeMisplaced(t))
 	}
-	if s.deps.Cluster.CachedState().Level < storage.LevelMisfits || !s.claimStep(&o.nextMark) {
+	if !s.claimStep(&o.nextMark) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, markTimeout)
@@ -139,9 +139,9 @@ func (s *Service) isExamDue(t *metadata.Topic) bool {
 	return o == nil || s.deps.Now().UnixNano() >= o.nextExam.Load()
 }
 
-// examineEarlierKeys applies the fit to keys that may have left no mark, because they were written
-// below storage.LevelMisfits. From that level on, one success is enough. It returns t, or a copy
-// with the misfits that it has found.
+// examineEarlierKeys applies the fit to stored keys, which have left no mark if a version before
+// 0.7.0 wrote them. One success is enough. It returns t, or a copy with the misfits that it has
+// found.
 func (s *Service) examineEarlierKeys(ctx context.Context, ticket *admission.Ticket, t *metadata.Topic) *metadata.Topic {
 	if !s.isExamDue(t) {
 		return t
@@ -157,7 +157,7 @@ func (s *Service) examineEarlierKeys(ctx context.Context, ticket *admission.Tick
 		found = fit.ListMisfits()
 	}
 	s.NoteMisfits(ctx, t, found)
-	if err == nil && s.deps.Cluster.CachedState().Level >= storage.LevelMisfits {
+	if err == nil {
 		o.nextExam.Store(math.MaxInt64)
 	}
 	marked := *t

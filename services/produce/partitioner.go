@@ -84,13 +84,6 @@ func (s *Service) settlePartitioner(
 	return now, nil
 }
 
-// refusesGuesses reports whether writes that could miss their key's value are refused. A user
-// accepts them by naming the partitioner, which is not recorded below
-// storage.LevelPartitionerChoice.
-func (s *Service) refusesGuesses(t *metadata.Topic) bool {
-	return t.Partitions.IsGuessed() && s.deps.Cluster.CachedState().Level >= storage.LevelPartitionerChoice
-}
-
 // doubtRefusal gives the refusal of an idempotent request an unknown outcome. The searches precede
 // deduplication, and can have let an earlier attempt pass. A sender of batches tracks that itself.
 func (r *Request) doubtRefusal(t *metadata.Topic, err error) error {
@@ -114,7 +107,7 @@ func (s *Service) checkAgreement(
 	if !s.observe(t).HasMisplacedKeys() {
 		return "", nil
 	}
-	if !s.refusesGuesses(t) {
+	if !t.Partitions.IsGuessed() { // a user has accepted the risk by naming the partitioner
 		return s.describeMisplaced(t), nil
 	}
 	var found holders.Found

@@ -63,15 +63,12 @@ func (s *Service) checkNamed(ctx context.Context, t *metadata.Topic, req *Reques
 			highest = max(highest, numberOf(&h))
 		}
 	}
-	if highest < 0 {
+	if int(highest) < t.Partitions.Count {
 		return t, nil
 	}
-	err := s.requireLevel(ctx, storage.LevelPartitioners)
 	// The partition may be too new for the cache. The refusal is final, so it needs a linearizable
 	// read (INV-C15).
-	if err == nil && int(highest) >= t.Partitions.Count {
-		t, err = s.deps.Topics.ReadTopic(ctx, t.Name)
-	}
+	t, err := s.deps.Topics.ReadTopic(ctx, t.Name)
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("write to a named partition: %w", err)

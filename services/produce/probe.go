@@ -48,7 +48,7 @@ func (s *Service) confirmRefusal(
 			probes = append(probes, new(*w))
 		}
 	}
-	if len(probes) == 0 || !s.mayFollowSuccess(refusal) {
+	if len(probes) == 0 || !mayFollowSuccess(refusal) {
 		return refusal
 	}
 	if err := s.findResends(ctx, ticket, t, req, probes); err != nil {
@@ -71,14 +71,7 @@ func (s *Service) confirmRefusal(
 }
 
 // mayFollowSuccess reports whether an earlier attempt can have passed the check that has failed.
-func (s *Service) mayFollowSuccess(refusal error) bool {
-	if isOversized(refusal) {
-		// Below this level the limits are fixed, and a primary may not be able to read the probe.
-		// The cached level is current, because the refusal has just read it.
-		return s.deps.Cluster.CachedState().Level >= storage.LevelLargeRecords
-	}
-	return isInvalidRecord(refusal)
-}
+func mayFollowSuccess(refusal error) bool { return isOversized(refusal) || isInvalidRecord(refusal) }
 
 func isInvalidRecord(err error) bool {
 	refusal, ok := errors.AsType[*rpc.Error](err)

@@ -80,6 +80,7 @@ type Deps struct {
 	Topics        Topics
 	SegmentOpener SegmentOpener
 	Router        Router
+	Cluster       Cluster
 	// IsUncommitted is replica.Service.IsUncommitted. It is required for ordered requests.
 	IsUncommitted func(storage.SegmentID, []byte) bool
 	// IsCongested is replica.Service.IsCongested. It may be nil.
@@ -90,8 +91,6 @@ type Deps struct {
 	// an fsync.
 	Queue func(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error
 	Flush func()
-	// Cluster is required for tombstones and conditional appends.
-	Cluster Cluster
 	// AppendIf is router.Router.AppendIf, and ReadLast is fetch.Service.ReadLast. They are required
 	// for conditional appends.
 	AppendIf func(context.Context, *metadata.Segment, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
@@ -104,7 +103,7 @@ type Deps struct {
 	AddMisfits func(context.Context, *metadata.Topic, partition.Misfits) error
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
 	Former *retrydedup.Loader
-	// Schemas may be nil. It needs Cluster, AppendIf, and ObserveValidation, which counts records.
+	// Schemas may be nil. It needs AppendIf, and ObserveValidation, which counts records.
 	Schemas           Schemas
 	ObserveValidation func(accepted, refused int)
 	// Logger may be nil.
@@ -121,9 +120,7 @@ type Deps struct {
 	AdmitSpace func(kind space.Kind, seg *metadata.Segment, bytes int) error
 	// OpenInReserve is that of the coordinator. It is required for Checkpoint.
 	OpenInReserve func(context.Context, storage.RangeID) error
-	// Level, if not nil, returns the cluster's feature level.
-	Level func() storage.Level
-	Now   func() time.Time
+	Now           func() time.Time
 	// Observe, if not nil, is called per batch with its topic, records, bytes, outcome ("ok" or a
 	// Reason), and how long its request took.
 	Observe func(topic storage.TopicUID, records, bytes int, outcome string, elapsed time.Duration)

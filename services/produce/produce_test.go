@@ -141,7 +141,7 @@ func (w *world) keyIn(n int) string {
 
 func (w *world) service() *Service {
 	never := func(storage.SegmentID, []byte) bool { return false }
-	return New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, IsUncommitted: never})
+	return New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: plainCluster{}, IsUncommitted: never})
 }
 
 func (w *world) view() *metadata.View {

@@ -29,9 +29,8 @@ func (s *Service) deleteInherited(
 	if !slices.ContainsFunc(writes, func(w *write) bool { return w.mayDelete }) {
 		return "", nil
 	}
-	state := s.deps.Cluster.CachedState()
 	t, _ := s.deps.Topics.CachedActiveTopic(uid) // it has the ranges that took the writes, or is deleted
-	if t == nil || state.Level < storage.LevelShadowTombstones || !t.IsRepartitioned() {
+	if t == nil || !t.IsRepartitioned() {
 		return "", nil
 	}
 	deleted, notAtHome := listStoredTombstones(req, writes)
@@ -45,7 +44,7 @@ func (s *Service) deleteInherited(
 		}
 		query.Keys = append(query.Keys, []byte(key))
 	}
-	policy, _ := state.PolicyOf(t)
+	policy, _ := s.deps.Cluster.CachedState().PolicyOf(t)
 	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
 	// A failed search has still read these bytes.
 	ticket.Charge(found.Scanned)

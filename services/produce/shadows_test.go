@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -46,13 +45,6 @@ func TestStoredPartOfAFailedBatchGetsShadowTombstones(t *testing.T) {
 	}
 }
 
-// shadowCluster has the feature level of shadow tombstones, and the key index.
-type shadowCluster struct{ staleCluster }
-
-func (shadowCluster) CachedState() *root.State {
-	return &root.State{Level: storage.LevelShadowTombstones}
-}
-
 // newConvertedWorld has two partitions, and returns a segment from before the conversion.
 func newConvertedWorld(t *testing.T) (*world, *metadata.Segment) {
 	w := newWorld(t, 1)
@@ -78,7 +70,7 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 	w.append = func(a appending) error { shadows++; a.done(nil); return nil }
 	s := New(Deps{
 		Self: self, Topics: w, SegmentOpener: w, Router: w,
-		Cluster: shadowCluster{staleCluster{storage.LevelShadowTombstones, true}},
+		Cluster: staleCluster{true},
 		Scan: func(
 			_ context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
 			visit func([]byte, storage.End, bool) bool,
@@ -104,8 +96,8 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 
 // endlessTopic is a converted topic whose search cannot finish.
 type endlessTopic struct {
-	inHistory                bool // its elastic range is endless, instead of its active ones
-	damaged, named, oldLevel bool
+	inHistory      bool // its elastic range is endless, instead of its active ones
+	damaged, named bool
 }
 
 // deleteKey deletes a key of partition 1, and returns the number of batches that this has appended.
@@ -123,10 +115,10 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 		for (partition.Topic{Count: 2}).HomeOf([]byte(other)) != 1 {
 			other += "r"
 		}
-		data, cluster := w.batch("v", other), staleCluster{storage.LevelShadowTombstones, true}
+		data := w.batch("v", other)
 		w.append = func(a appending) error { appended++; a.done(nil); return nil }
 		s := New(Deps{
-			Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: currentLevel{cluster},
+			Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: staleCluster{true},
 			Scan: func(
 				ctx context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
 				visit func([]byte, storage.End, bool) bool,
@@ -141,9 +133,6 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 				return ctx.Err()
 			},
 		})
-		if e.oldLevel {
-			s.deps.Cluster = shadowCluster{cluster}
-		}
 		tombstone := &v1.Record{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}, Tombstone: true}
 		res, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{tombstone}})
 	})
@@ -158,7 +147,7 @@ func TestUnfinishedSearchLeavesNoKeyBehind(t *testing.T) {
 }
 
 func TestUnfinishedSearchOtherwiseWarnsAndGuessesNoShadow(t *testing.T) {
-	for _, e := range []endlessTopic{{inHistory: true}, {damaged: true}, {named: true}, {oldLevel: true}} {
+	for _, e := range []endlessTopic{{inHistory: true}, {damaged: true}, {named: true}} {
 		n, res, err := e.deleteKey(t)
 		if err != nil || n != 1 || !strings.Contains(res.GetResults()[0].GetWarning(), "could not be searched") {
 			t.Errorf("%+v: %d batches were appended: %v, %v", e, n, res, err)

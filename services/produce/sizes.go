@@ -13,8 +13,7 @@ import (
 )
 
 // Builders accept every record that the format can hold. The checks in this file are thus all that
-// keeps a large record out of a topic that does not allow it, and away from brokers below
-// storage.LevelLargeRecords, at which no topic can allow it (INV-P14).
+// keeps a large record out of a topic that does not allow it (INV-P14).
 
 // FindRecordLimit returns the limit of a topic's records. Unless it is confirmed, it comes from the
 // cache, and must not be used to refuse a record.

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -39,7 +38,6 @@ func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.
 	if now.UID != t.UID || now.Partitions.Layout() != t.Partitions.Layout() {
 		return holders.Found{}, ErrConverted
 	}
-	q.Inherited = s.deletesInheritedOpenly(t)
 	q.HasMisplacedKeys = s.observe(now).HasMisplacedKeys()
 	return s.holders.Find(ctx, now, q)
 }
@@ -52,7 +50,7 @@ func (s *Service) findDeleted(
 	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
 	// A failed search has still read these bytes.
 	ticket.Charge(found.Scanned)
-	if err != nil || !found.MayHaveMissed || !s.refusesGuesses(t) {
+	if err != nil || !found.MayHaveMissed || !t.Partitions.IsGuessed() {
 		return found, err
 	}
 	reason, advice := v1.Reason_CONFLICT, "turn on the topic's key index"
@@ -63,13 +61,6 @@ func (s *Service) findDeleted(
 		"topic %s has keys in other partitions than its partitioner chooses, and could not be searched within %s, "+
 			"so a tombstone could miss its key: %s, name the partition (--partition), or accept that with "+
 			"`malachi topic update %[1]s --partitioner %[4]s`", t.Name, maxSearchTime, advice, t.Partitions.Partitioner)
-}
-
-// deletesInheritedOpenly reports whether inherited values get ordinary tombstones, because the
-// cluster cannot write shadow tombstones yet. With XXHash, they then get none.
-func (s *Service) deletesInheritedOpenly(t *metadata.Topic) bool {
-	return t.Partitions.Partitioner != partition.XXHash &&
-		s.deps.Cluster.CachedState().Level < storage.LevelShadowTombstones
 }
 
 // listDeleted returns the keys of the tombstones that name no partition, and the keys that have a

@@ -17,10 +17,11 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-type atLevel storage.Level
+// plainCluster has no policies.
+type plainCluster struct{}
 
-func (l atLevel) CachedState() *root.State                       { return &root.State{Level: storage.Level(l)} }
-func (l atLevel) ReadState(context.Context) (*root.State, error) { return l.CachedState(), nil }
+func (plainCluster) CachedState() *root.State                         { return &root.State{} }
+func (c plainCluster) ReadState(context.Context) (*root.State, error) { return c.CachedState(), nil }
 
 // fixedAnswer is a Router that records where batches go.
 type fixedAnswer struct {
@@ -42,19 +43,16 @@ func TestPinnedBatchGoesWholeToItsPosition(t *testing.T) {
 		b.Add(&batch.Record{Key: []byte(w.keyIn(i))}, 0)
 	}
 	data, _ := b.Build(nil, batch.Options{Pinned: true, Slice: storage.Slice{Prefix: 1, Depth: 1}})
-	send := func(level atLevel, refusal error) ([]Result, error) {
-		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: router, Cluster: level})
+	send := func(refusal error) ([]Result, error) {
+		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: router, Cluster: plainCluster{}})
 		return s.Append(t.Context(), admission.Internal(), "t", Request{
 			Transcoded: data, CheckRange: func(*metadata.Topic, *metadata.Range) error { return refusal },
 		})
 	}
-	if _, err := send(12, nil); !errors.Is(err, storage.ErrConflict) {
-		t.Errorf("below the feature level: %v", err)
-	}
-	if _, err := send(13, storage.ErrStaleRoute); !errors.Is(err, storage.ErrStaleRoute) {
+	if _, err := send(storage.ErrStaleRoute); !errors.Is(err, storage.ErrStaleRoute) {
 		t.Errorf("to a refused range: %v", err)
 	}
-	got, err := send(13, nil)
+	got, err := send(nil)
 	if want := w.rangeAt(
 		2,
 	); err != nil || got[0].Range != want || got[0].Base != 7 ||
@@ -62,7 +60,7 @@ func TestPinnedBatchGoesWholeToItsPosition(t *testing.T) {
 		t.Errorf("got %+v, %v, sent to %v", got, err, router.ranges)
 	}
 	router.Duplicate, router.OriginalRange = true, storage.RangeID{Seq: 99}
-	if got, err := send(13, nil); err != nil || got[0].Range != router.OriginalRange {
+	if got, err := send(nil); err != nil || got[0].Range != router.OriginalRange {
 		t.Errorf("a duplicate got %+v, %v", got, err)
 	}
 }
@@ -73,7 +71,7 @@ func TestWaitUntilEndsOnlyTheWaitForABlockedRange(t *testing.T) {
 		var b batch.Builder
 		b.Add(&batch.Record{Key: []byte("k")}, 0)
 		data, _ := b.Build(nil, batch.Options{})
-		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: atLevel(storage.CurrentLevel)})
+		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: plainCluster{}})
 		req := Request{Transcoded: data, WaitUntil: began.Add(time.Second)}
 
 		w.noHead = func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }

@@ -103,12 +103,11 @@ func (s *Service) isValidated(t *metadata.Topic) bool {
 // findValidation returns the cached policy of t. It is not known if the topic may be newer than
 // this broker's policies, which are in another Raft group.
 func (s *Service) findValidation(t *metadata.Topic) (_ root.Policy, isKnown bool) {
-	state := s.deps.Cluster.CachedState()
-	p, isKnown := state.PolicyOf(t)
+	p, isKnown := s.deps.Cluster.CachedState().PolicyOf(t)
 	if !isKnown {
 		_, isKnown = s.unbound.Load(binding{t.UID, t.Policy})
 	}
-	return p, isKnown || state.Level < storage.LevelSchemas
+	return p, isKnown
 }
 
 // binding is a topic and the name of its policy.

@@ -54,7 +54,7 @@ func TestAbsenceOfAPolicyIsReadOnce(t *testing.T) {
 	w, topic := newWorld(t, 1), &metadata.Topic{}
 	topic.Policy = "deleted"
 	s := w.service()
-	s.deps.Cluster, s.deps.Schemas = atLevel(storage.CurrentLevel), validating(nil)
+	s.deps.Schemas = validating(nil)
 	waits := s.isValidated(topic)
 	if err := s.ValidateBatch(t.Context(), topic, w.batch("k", "k"), 0); err != nil || !waits || s.isValidated(topic) {
 		t.Errorf("the first write waits: %v, the next: %v; %v", waits, s.isValidated(topic), err)
@@ -112,7 +112,6 @@ func TestRefusalIsDefiniteOnlyIfNoPartIsStored(t *testing.T) {
 func TestRefusalListsTheRecordsWithoutAPartition(t *testing.T) {
 	w := newWorld(t, 1)
 	s, missing := w.service(), &v1.Record{ToPartition: new(int32(7))}
-	s.deps.Cluster = atLevel(storage.CurrentLevel)
 	topic, _ := s.deps.Topics.CachedTopic("t")
 	_, err := s.checkNamed(t.Context(), topic, &Request{named: []*v1.Record{missing, missing, {}, missing}})
 	if _, _, d, _ := rpc.Describe(err); d.GetMetadata()[invalidRecordsKey] != "0-1,3-3" {

@@ -75,8 +75,6 @@ type Query struct {
 	// Owner is the account whose slots the search uses.
 	Owner string
 	Limit time.Duration
-	// Inherited makes Find report inherited traces too.
-	Inherited bool
 	// HasMisplacedKeys means that the topic is known to have keys outside their homes.
 	HasMisplacedKeys bool
 	// NotAtHome has the keys whose home got no tombstone. FindInherited searches its past too.
@@ -199,11 +197,11 @@ func (s *search) precedes(r *metadata.Range, number int32) bool {
 	return !s.current[r.ID] || r.Slice.Holds(partition.PositionOf(number))
 }
 
-// isOutsideHome reports whether a record of a key in r is outside the key's home. Unless the query
-// asks for them, the records that the home has inherited are at home.
+// isOutsideHome reports whether a record of a key in r is outside the key's home. The records
+// that the home has inherited are at home.
 func (s *search) isOutsideHome(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
-	return r.Partition.Number != home && (s.Inherited || !s.precedes(r, home))
+	return r.Partition.Number != home && !s.precedes(r, home)
 }
 
 // findTraces notes the last record of each key that r holds outside the key's home.
@@ -224,12 +222,7 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 			s.sawStray.Store(true)
 		}
 		if wanted[string(rec.Key)] {
-			inherited := s.precedes(r, s.topic.Partitions.HomeOf(rec.Key))
-			s.noteTrace(
-				string(rec.Key),
-				r.Partition.Number,
-				partition.Trace{Tombstone: rec.Tombstone, Inherited: inherited},
-			)
+			s.noteTrace(string(rec.Key), r.Partition.Number, partition.Trace{Tombstone: rec.Tombstone})
 		}
 	}, func(end storage.End, skipped bool) bool {
 		if orderly && !skipped {
@@ -255,8 +248,8 @@ func (s *search) checkHomes(ctx context.Context) error {
 	err := s.eachPartition(ctx, func(ctx context.Context, r *metadata.Range) error {
 		wanted := map[string]bool{}
 		for key, h := range s.found {
-			if s.precedes(r, s.topic.Partitions.HomeOf([]byte(key))) && !slices.ContainsFunc(h.Moved(),
-				func(number int32) bool { return s.precedes(r, number) }) && len(h.Moved()) > 0 {
+			precedesHolder := slices.ContainsFunc(h.Moved(), func(number int32) bool { return s.precedes(r, number) })
+			if s.precedes(r, s.topic.Partitions.HomeOf([]byte(key))) && !precedesHolder {
 				wanted[key] = true
 			}
 		}
@@ -269,7 +262,7 @@ func (s *search) checkHomes(ctx context.Context) error {
 	})
 	for key, h := range s.found {
 		_, held := atHome.Load(key)
-		h.NotAtHome = err == nil && !held && len(h.Moved()) > 0
+		h.NotAtHome = err == nil && !held
 		s.found[key] = h
 	}
 	return err

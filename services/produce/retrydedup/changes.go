@@ -114,8 +114,7 @@ func (l *Loader) observe(t *metadata.Topic) placement {
 	return p
 }
 
-// inferPlacement dates the changes from before the broker first saw a topic. Below
-// storage.LevelPartitionerChoice, only a change of the number of partitions can leave a time.
+// inferPlacement dates the changes from before the broker first saw a topic.
 func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
 	date := func(at storage.Time) change {
 		if at == 0 || t.Segments() == 0 {

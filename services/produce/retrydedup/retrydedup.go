@@ -11,8 +11,9 @@
 //
 // An attempt with a former placement is therefore in those tables, or will never be stored.
 //
-// The metadata dates the changes only from storage.LevelPartitionerChoice on, so each broker also
-// notes those that it sees (changes.go). All other state is in memory. match.go does no I/O.
+// The metadata has the times of the last changes, but not the versions at which they happened, so
+// each broker also notes the changes that it sees (changes.go). All other state is in memory.
+// match.go does no I/O.
 package retrydedup
 
 import (

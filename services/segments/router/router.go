@@ -96,8 +96,6 @@ type Deps struct {
 	AppendIf func(context.Context, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
 	// Cold is nil without tiered storage.
 	Cold Cold
-	// Level returns the cluster's feature level. It is required for Watch.
-	Level func() storage.Level
 	// Impaired reports whether a call to a broker is likely to fail.
 	Impaired func(storage.BrokerID) bool
 	// Near reports whether a broker is in this broker's zone.
