@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
-	"github.com/malachilog/malachi/storage"
 )
 
 // maxFieldBytes is the default limit of a request, and that of any request without its opaque
@@ -177,12 +176,8 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
-	level := s.deps.ControlPlane.CachedState().Level
-	advertiseFeatures(res, level)
+	advertiseFeatures(res)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
-		if !isAdvertised(key, level, c.conn.library) {
-			continue
-		}
 		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
 			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,
 		})
@@ -190,36 +185,23 @@ func (s *Server) listVersions(
 	return nil
 }
 
-// isAdvertised hides the consumer protocol while a group's coordinator may be too old for it.
-// franz-go would choose it by one broker's response, and then stall at that coordinator.
-func isAdvertised(key kmsg.Key, level storage.Level, client library) bool {
-	if level >= storage.LevelConsumerProtocol {
-		return true
-	}
-	if key == kmsg.ConsumerGroupHeartbeat {
-		return client.awaitsConsumerProtocol
-	}
-	return key != kmsg.ConsumerGroupDescribe
-}
+// featuresEpoch must rise whenever the list in advertiseFeatures changes.
+const featuresEpoch = 21
 
-// advertiseFeatures lists the versions of Kafka's features that the cluster's level allows.
-func advertiseFeatures(res *kmsg.ApiVersionsResponse, level storage.Level) {
+// advertiseFeatures lists the versions of Kafka's features.
+func advertiseFeatures(res *kmsg.ApiVersionsResponse) {
+	res.FinalizedFeaturesEpoch = featuresEpoch
 	for _, f := range []struct {
 		name    string
 		version int16
-		level   storage.Level
 	}{
-		{"transaction.version", 2, storage.LevelTransactions}, // KIP-890
-		{"group.version", 1, storage.LevelConsumerProtocol},   // KIP-848
+		{"transaction.version", 2}, // KIP-890
+		{"group.version", 1},       // KIP-848
 	} {
-		if level < f.level {
-			continue
-		}
 		res.SupportedFeatures = append(res.SupportedFeatures,
 			kmsg.ApiVersionsResponseSupportedFeature{Name: f.name, MinVersion: 1, MaxVersion: f.version})
 		res.FinalizedFeatures = append(res.FinalizedFeatures, kmsg.ApiVersionsResponseFinalizedFeature{
 			Name: f.name, MinVersionLevel: f.version, MaxVersionLevel: f.version,
 		})
-		res.FinalizedFeaturesEpoch = max(res.FinalizedFeaturesEpoch, int64(f.level))
 	}
 }

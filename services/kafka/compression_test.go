@@ -15,17 +15,23 @@ import (
 func TestConsumerGetsOnlyCodecsThatItIsKnownToHave(t *testing.T) {
 	inv.Covers(t, "INV-W14")
 	const java, all = "apache-kafka-java", records.AllCodecs
-	const level, none, zstd = storage.LevelTopicCodecs, compression.None, compression.Zstd
-	declare := func(before override.Set, value string, level storage.Level) override.Set {
+	const none, zstd = compression.None, compression.Zstd
+	declare := func(before override.Set, value string) override.Set {
 		changes := map[string]string{override.NameCompression: value}
 		s, err := before.With(changes)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return override.FromProto(s.AfterDeclaring(before, changes, level).ToProto())
+		return override.FromProto(s.AfterDeclaring(before, changes, storage.FloorLevel).ToProto())
+	}
+	// A version before 0.7.0 has only stored the value.
+	store := func(value string) override.Set {
+		s := declare(override.Set{}, value)
+		s.OwnCompression = false
+		return s
 	}
 	old, fresh := override.Set{}, override.Set{KafkaCodecs: true}
-	dormant, own := declare(old, "zstd", level-1), declare(old, "zstd", level)
+	dormant, own := store("zstd"), declare(old, "zstd")
 	inJava := records.SetOf(compression.Gzip, compression.LZ4)
 	for name, test := range map[string]struct {
 		client     string
@@ -43,13 +49,13 @@ func TestConsumerGetsOnlyCodecsThatItIsKnownToHave(t *testing.T) {
 		"new topic, unknown":    {"other", 12, fresh, 0, none},
 		"dormant, Java":         {java, 12, dormant, inJava, none},
 		"dormant, franz-go":     {"kgo", 12, dormant, all, zstd},
-		"dormant uncompressed":  {"kgo", 12, declare(old, "uncompressed", level-1), 0, none},
-		"repeated":              {"other", 12, declare(dormant, "zstd", level), 0, none},
-		"changed":               {"other", 12, declare(dormant, "producer", level), all, none},
+		"dormant uncompressed":  {"kgo", 12, store("uncompressed"), 0, none},
+		"repeated":              {"other", 12, declare(dormant, "zstd"), 0, none},
+		"changed":               {"other", 12, declare(dormant, "producer"), all, none},
 		"first set":             {"other", 12, own, records.SetOf(zstd), zstd},
 		"Fetch before zstd":     {"other", 9, own, 0, none},
-		"removed":               {"other", 12, declare(own, override.Inherit, level), 0, none},
-		"invalid":               {"other", 12, declare(own, "brotli", level), 0, none},
+		"removed":               {"other", 12, declare(own, override.Inherit), 0, none},
+		"invalid":               {"other", 12, declare(own, "brotli"), 0, none},
 	} {
 		l := identifyLibrary(&kmsg.ApiVersionsRequest{Version: 3, ClientSoftwareName: test.client})
 		want := records.Codecs{OfProducer: test.ofProducer, Declared: test.declared}

@@ -32,11 +32,6 @@ type library struct {
 	// produceTimeout, if not 0, is half the time in which it must have sent a request. It would
 	// otherwise send all of it again, and might never get further on a slow cluster.
 	produceTimeout time.Duration
-	// showsInvalidRequest: it fails a transaction on INVALID_REQUEST, with the broker's text.
-	showsInvalidRequest bool
-	// awaitsConsumerProtocol: if it is set to the consumer protocol, it waits forever for a broker
-	// that advertises ConsumerGroupHeartbeat.
-	awaitsConsumerProtocol bool
 }
 
 // identifyLibrary is the table of the known libraries.
@@ -44,22 +39,20 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 	switch name, version := req.ClientSoftwareName, req.ClientSoftwareVersion; {
 	case name == "apache-kafka-java":
 		return library{
-			codecs:              records.SetOf(compression.Gzip, compression.LZ4), // the others load native code
-			usualCodecs:         records.AllCodecs,
-			readsAppendTime:     true,
-			adoptsTopicIDs:      true,
-			overtakes:           true,
-			resendsInOrder:      true,
-			showsInvalidRequest: true,
+			codecs:          records.SetOf(compression.Gzip, compression.LZ4), // the others load native code
+			usualCodecs:     records.AllCodecs,
+			readsAppendTime: true,
+			adoptsTopicIDs:  true,
+			overtakes:       true,
+			resendsInOrder:  true,
 		}
 	case strings.Contains(name+version, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
 		return library{
-			codecs:                 records.SetOf(compression.LZ4), // a build can omit the others
-			usualCodecs:            records.AllCodecs,
-			readsAppendTime:        true,
-			adoptsTopicIDs:         true,
-			resendsInOrder:         true,
-			awaitsConsumerProtocol: true,
+			codecs:          records.SetOf(compression.LZ4), // a build can omit the others
+			usualCodecs:     records.AllCodecs,
+			readsAppendTime: true,
+			adoptsTopicIDs:  true,
+			resendsInOrder:  true,
 		}
 	case name == "kgo": // franz-go
 		return library{

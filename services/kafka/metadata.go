@@ -230,10 +230,7 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, cr
 			"run `malachi topic create`, or set kafka_auto_create", "topic", access.Redact(name))
 		return nil, err
 	}
-	req := &v1.CreateTopicRequest{Name: name, IfNotExists: true}
-	if s.deps.ControlPlane.CachedState().Level >= storage.LevelPartitions {
-		req.KafkaPartitions = s.cfg.DefaultPartitions
-	}
+	req := &v1.CreateTopicRequest{Name: name, IfNotExists: true, KafkaPartitions: s.cfg.DefaultPartitions}
 	if _, err := CallNative(ctx, c, malachiv1connect.AdminServiceCreateTopicProcedure, s.deps.Admin.CreateTopic,
 		req); err != nil {
 		return nil, err

@@ -40,7 +40,6 @@ type lookup struct {
 	millis   int64
 	response *kmsg.ListOffsetsResponseTopicPartition
 	err      error
-	scanned  int // bytes
 }
 
 // listOffsets serves ListOffsets.
@@ -50,8 +49,7 @@ func (s *Server) listOffsets(
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	lookups := s.prepareLookups(ctx, c, req, res)
-	allowance, _ := c.Ticket.Allowance()
-	shared := &search{Call: c, server: s, began: time.Now(), maxBytes: int64(min(allowance, maxSearchBytes))}
+	shared := &search{Call: c, server: s}
 	each.Run(len(lookups), maxConcurrentLookups, func(i int) {
 		if l := lookups[i]; l.err == nil {
 			l.err = shared.findOffset(ctx, l)
@@ -94,7 +92,7 @@ func (s *Server) prepareLookups(
 		for i, p := range topic.Partitions {
 			entries[i].Default()
 			entries[i].Partition = p.Partition
-			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err, 0}
+			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err}
 			lookups = append(lookups, l)
 			if err == nil && p.Timestamp == latest && len(pending) > 0 &&
 				slices.ContainsFunc(pending, transaction.OnChangelog(t.UID, p.Partition)) {
@@ -139,7 +137,6 @@ func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool {
 
 func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	p, err := FindPartition(l.topic, l.response.Partition)
-	isIndexed := s.server.deps.ControlPlane.CachedState().Level >= storage.LevelTimeIndex
 	switch err = cmp.Or(err, ctx.Err()); {
 	case err != nil:
 	case l.millis == earliest:
@@ -148,8 +145,6 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 		l.response.Offset, err = s.server.ReadEnd(ctx, l.topic, l.response.Partition)
 	case l.millis == maxTimestamp && l.showsAppendTime():
 		err = s.findLastAppended(ctx, l, p)
-	case l.millis == maxTimestamp && !isIndexed:
-		err = s.estimateHighest(ctx, l, p)
 	case l.millis == maxTimestamp:
 		err = s.findHighest(ctx, l, p)
 	case l.millis <= earliestLocal && l.millis >= firstNotUploaded:
@@ -159,10 +154,6 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	case l.millis > math.MaxInt64/int64(millisecond): // no record can have it
 	case l.showsAppendTime():
 		err = s.findFirstAppended(ctx, l, p, storage.Time(l.millis)*millisecond)
-	case !isIndexed:
-		for i := 0; i < len(p) && err == nil && l.response.Offset < 0; i++ {
-			err = s.estimateFirst(ctx, l, p[i])
-		}
 	default:
 		_, err = s.findFirst(ctx, l, p, storage.Time(l.millis)*millisecond)
 	}

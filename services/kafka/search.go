@@ -27,9 +27,6 @@ type search struct {
 	*Call
 	server  *Server
 	scanned atomic.Int64
-	// These limit estimates.
-	began    time.Time
-	maxBytes int64
 }
 
 // findFirst answers with the first record whose timestamp is at least minTime. If there is
@@ -171,7 +168,6 @@ func (s *search) scan(
 			frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at},
 			fetch.Options{MaxBytes: searchStep, Part: fetch.Part{Uncounted: true}}, &step)
 		s.scanned.Add(int64(step.decoded))
-		l.scanned += step.decoded
 		if more, damage := visit(step.batches); !more || damage != nil {
 			return damage
 		}

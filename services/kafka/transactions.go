@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/internal/core/transaction"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
@@ -70,7 +69,7 @@ func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.Broker
 	}
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
-	if err := s.ensureStaging(ctx, c); err != nil {
+	if err := s.deps.Transactions.EnsureStaging(ctx); err != nil {
 		return 0, err
 	}
 	return c.findCoordinator(id), nil
@@ -80,22 +79,6 @@ func (c *Call) findCoordinator(id string) storage.BrokerID {
 	var key storage.TopicUID
 	binary.BigEndian.PutUint64(key[:], metadata.HashName(id))
 	return c.conn.server.viewForTopic(c.Nodes(), transaction.StagingTopic).Coordinator(key)
-}
-
-// ensureStaging refuses transactions below their feature level. It returns an authorization error,
-// because some clients retry any other until they time out. Java does not, and would replace the
-// text of that error by its own.
-func (s *Server) ensureStaging(ctx context.Context, c *Call) error {
-	err := s.deps.Transactions.EnsureStaging(ctx)
-	tooLow, ok := errors.AsType[*controlplane.LevelError](err)
-	if !ok {
-		return err
-	}
-	c.Warn(ctx, "refused a Kafka transaction", "error", tooLow)
-	if c.conn.library.showsInvalidRequest {
-		return Fail(kerr.InvalidRequest, "transactional.id is set: %v", tooLow)
-	}
-	return Fail(kerr.TransactionalIDAuthorizationFailed, "transactional.id is set: %v", tooLow)
 }
 
 // CodeTransaction gives its code to an error of a transaction.Coordinator, and logs the causes that
@@ -176,7 +159,7 @@ func (s *Server) initTransactions(
 			)
 			return kerr.InvalidTransactionTimeout
 		}
-		if err := s.ensureStaging(ctx, c); err != nil {
+		if err := s.deps.Transactions.EnsureStaging(ctx); err != nil {
 			return err
 		}
 		identity, err := s.deps.Transactions.Coordinator.Init(ctx, id, IdentityOf(req.ProducerID, req.ProducerEpoch),

@@ -37,7 +37,6 @@ func (s *Server) newWorkspace(ticket *admission.Ticket) *workspace {
 	space := &workspace{ticket: ticket, produce: s.deps.Produce}
 	space.importer = records.Importer{
 		Decoders: s.decoders, Reserve: space.reserve, Borrow: space.borrow, Now: storage.Time(time.Now().UnixNano()),
-		AllowsVerbatim: s.deps.ControlPlane.CachedState().Level >= storage.LevelVerbatimBatches,
 	}
 	if ticket.Token() != nil {
 		space.importer.IsReserved = access.IsSubjectHeader // INV-E8

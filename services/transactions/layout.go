@@ -20,15 +20,11 @@ import (
 func (s *Service) GuardLayout(
 	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessUpdatedAfter uint64) error,
 ) error {
-	var version uint64
-	if s.cp.CachedState().Level >= storage.LevelLayoutFence {
-		version = t.MetaVersion
-	}
 	if !t.Transactions.Has(topicconfig.Output) {
 		// A transaction sets the role before it checks the layout. The topic's shard orders the
 		// role and the addition, so either the addition fails, or the transaction sees the new
 		// partition.
-		return add(ctx, version)
+		return add(ctx, t.MetaVersion)
 	}
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
@@ -36,7 +32,7 @@ func (s *Service) GuardLayout(
 		return err
 	}
 	return s.Coordinator.WithLayoutLock(ctx, transaction.Target{Topic: t.UID, Name: t.Name},
-		int32(t.Partitions.Count), func() error { return add(ctx, version) })
+		int32(t.Partitions.Count), func() error { return add(ctx, t.MetaVersion) })
 }
 
 // GuardConversion runs the step that takes a topic's partitions away, unless a transaction has
@@ -50,13 +46,6 @@ func (s *Service) GuardConversion(
 	}
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
-	state, err := s.cp.ReadState(ctx)
-	if err != nil {
-		return err
-	}
-	if state.Level < storage.LevelLayoutFence { // older brokers ignore the lock
-		return &controlplane.LevelError{Needs: storage.LevelLayoutFence, Cluster: state.Level}
-	}
 	if err := s.EnsureStaging(ctx); err != nil { // a restore brings back only the role
 		return err
 	}

@@ -132,8 +132,7 @@ func New(cfg Config, deps Deps) *Service {
 // MaxTimeout returns the setting.
 func (s *Service) MaxTimeout() time.Duration { return s.cfg.MaxTimeout }
 
-// EnsureStaging creates the staging topic at its first use. Errors: *controlplane.LevelError, and
-// retryable ones.
+// EnsureStaging creates the staging topic at its first use. Its errors are retryable.
 func (s *Service) EnsureStaging(ctx context.Context) error {
 	_, err := s.cp.EnsureStaging(ctx)
 	return err

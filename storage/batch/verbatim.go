@@ -42,8 +42,8 @@ func CodecLike(c compression.Codec) Codec {
 	return CodecNone
 }
 
-// VerbatimBuilder makes a batch of compressed Kafka batches, and compresses nothing. Its batches
-// need storage.LevelVerbatimBatches. The zero value is ready. Not safe for concurrent use.
+// VerbatimBuilder makes a batch of compressed Kafka batches, and compresses nothing. The zero
+// value is ready. Not safe for concurrent use.
 type VerbatimBuilder struct {
 	// RefusesLarge makes Add refuse a section with a large record.
 	RefusesLarge bool

@@ -66,7 +66,7 @@ func (t *Table) ApplyEdit(edit *intrav1.SchemaEdit) (*Table, error) {
 	}
 	for _, p := range edit.GetEntries() {
 		e := entryFromProto(p)
-		if named := c.withGUIDOf(e); named != c { // only from storage.LevelImportedGUIDs
+		if named := c.withGUIDOf(e); named != c {
 			c = named
 			continue
 		}

@@ -2,7 +2,6 @@ package admin
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"strconv"
 
@@ -13,7 +12,6 @@ import (
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
@@ -57,13 +55,13 @@ func (c changes) setReplicas(state *root.State, t *metadata.Topic, factor int) {
 func (s service) plan(
 	ctx context.Context, call *kafka.Call, state *root.State, t *metadata.Topic, c changes,
 ) (override.Set, error) {
-	// MirrorMaker and AlterConfigs repeat the settings that do not change. Repeating a size from an
-	// earlier feature level must not make it apply.
+	// MirrorMaker and AlterConfigs repeat the settings that do not change. Repeating a dormant size
+	// must not make it apply.
 	isRepeated := c[override.NameMessageBytes] == t.Overrides.Declared.Find(override.NameMessageBytes)
 	if isRepeated && !t.Overrides.KafkaSizes {
 		delete(c, override.NameMessageBytes)
 	}
-	t.Overrides.ResolveUnits(c, state.Level)
+	t.Overrides.ResolveUnits(c, storage.FloorLevel)
 	set, err := c.applyTo(t.Overrides)
 	if err != nil {
 		return set, err
@@ -76,22 +74,7 @@ func (s service) plan(
 			c[override.NameCleanupText] = override.Inherit
 		}
 	}
-	if needs := set.Declared.Level(); needs > storage.LevelDeclaredSettings && state.Level < needs {
-		tooLow := &controlplane.LevelError{Needs: needs, Cluster: state.Level}
-		return set, kafka.Fail(kerr.InvalidConfig, "one of the settings: %v", tooLow)
-	}
-	// Below this level, only the cleanup policy and the retention can be stored. A compaction lag
-	// and LogAppendTime are refused, and the other settings are ignored.
-	if state.Level < storage.LevelDeclaredSettings {
-		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
-			tooLow := &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
-			return set, kafka.Fail(kerr.InvalidConfig, "a compaction lag or LogAppendTime: %v", tooLow)
-		}
-		maps.DeleteFunc(c, func(name, _ string) bool {
-			return name != override.NameCleanup && name != override.NameMillis && name != override.NameBytes
-		})
-	}
-	// The steps above can have changed c, so apply it again.
+	// The step above can have changed c, so apply it again.
 	if set, err = c.applyTo(t.Overrides); err != nil {
 		return set, err
 	}
@@ -100,12 +83,7 @@ func (s service) plan(
 			call.Warn(ctx, "accepted a topic setting that does not apply as declared", "topic", t.Name, "cause", text)
 		}
 	}
-	set = set.AfterDeclaring(t.Overrides, c, state.Level)
-	if override.DeclaresSize(c) && set.HasDormantSize() {
-		call.Warn(ctx, "max.message.bytes has no effect: raise the feature level, "+
-			"and declare it again with `malachi topic override`",
-			"topic", t.Name, "needs_level", storage.LevelLargeRecords)
-	}
+	set = set.AfterDeclaring(t.Overrides, c, storage.FloorLevel)
 	// A setting must not promise more than the topic's policy gives, such as more replicas.
 	changed := *t
 	changed.Overrides = set

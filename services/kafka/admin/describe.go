@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
@@ -169,9 +168,7 @@ func listDefaults(state *root.State, t *metadata.Topic) map[string]string {
 		defaults[override.NameTombstones] = strconv.FormatInt(named.TombstoneRetention.Value.Milliseconds(), 10)
 	}
 	for _, setting := range override.ListSettings() {
-		// Some tools write back all that they have read, so the level must allow it.
-		isWritable := setting.LevelOf(setting.Default) <= max(state.Level, storage.LevelDeclaredSettings)
-		if setting.Scope == override.Standard && isWritable {
+		if setting.Scope == override.Standard {
 			defaults[setting.Name] = cmp.Or(defaults[setting.Name], setting.Default)
 		}
 	}

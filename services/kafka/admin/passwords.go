@@ -197,7 +197,7 @@ func (p passwords) apply(ctx context.Context, c *kafka.Call, change *passwordCha
 		if err := listUsers(ctx, c, p.native, change.name, func(stored *v1.User) { user = stored }); err != nil {
 			return err
 		}
-		if conflict != nil && user.GetVersion() == version { // not a race, but the feature level
+		if conflict != nil && user.GetVersion() == version { // not a race, so a retry would fail too
 			return conflict
 		}
 		held := gate.ParsePasswords(user.GetPasswords())

@@ -11,10 +11,8 @@ import (
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/storage"
 )
 
 // logDirName stands for a broker's storage. Tools expect an absolute path.
@@ -88,8 +86,6 @@ func (s service) reassignTopic(
 			"a reassignment can only change their number, for all partitions; to empty a broker, decommission it")
 	case !mayChangeFactor:
 		return kerr.InvalidReplicationFactor
-	case state.Level < storage.LevelDeclaredSettings:
-		return &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
 	}
 	changes := changes{}
 	changes.setReplicas(state, t, len(requested[0].Replicas))

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/group/classic"
 	"github.com/malachilog/malachi/internal/core/group/consumer"
 	"github.com/malachilog/malachi/internal/core/group/membership"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage"
@@ -52,9 +51,6 @@ func (s *Service) serveMember(
 	ctx context.Context, c *kafka.Call, req *kmsg.ConsumerGroupHeartbeatRequest,
 ) (reply consumer.Reply, err error) {
 	err = s.authorize(ctx, c, req.Group)
-	if err == nil {
-		err = s.checkLevel(ctx, c)
-	}
 	if err == nil {
 		err = validateHeartbeat(req)
 	}
@@ -120,22 +116,6 @@ func (s *Service) admitChange(
 	connected, stop := r.call.WhileConnected(ctx)
 	defer stop()
 	return s.chargeMember(connected, r.call, r.group, h.Caller, bytes)
-}
-
-// checkLevel fails with the code on which franz-go and admin clients use the classic protocol.
-func (s *Service) checkLevel(ctx context.Context, c *kafka.Call) error {
-	if s.deps.ControlPlane.CachedState().Level >= storage.LevelConsumerProtocol {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
-	defer cancel()
-	state, err := s.deps.ControlPlane.ReadState(ctx)
-	if err != nil || state.Level >= storage.LevelConsumerProtocol {
-		return err
-	}
-	tooLow := &controlplane.LevelError{Needs: storage.LevelConsumerProtocol, Cluster: state.Level}
-	c.Warn(ctx, "refused a Kafka client with group.protocol=consumer", "error", tooLow)
-	return kafka.Fail(kerr.UnsupportedVersion, "group.protocol=consumer: %v; or set group.protocol=classic", tooLow)
 }
 
 func validateHeartbeat(req *kmsg.ConsumerGroupHeartbeatRequest) error {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -12,37 +11,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kmsg"
-
-	"github.com/malachilog/malachi/internal/core/placement"
-	"github.com/malachilog/malachi/services/api/admission"
-	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/storage"
 )
-
-// outdated is the control plane of a cluster whose level has not been raised.
-type outdated struct{ ControlPlane }
-
-func (outdated) CachedState() *root.State {
-	return &root.State{Level: storage.LevelConsumerProtocol - 1}
-}
-
-func (o outdated) ReadState(context.Context) (*root.State, error) { return o.CachedState(), nil }
-
-func TestConsumerProtocolNeedsItsLevel(t *testing.T) {
-	log := slog.New(slog.DiscardHandler)
-	server := kafka.New(kafka.Config{Self: 1, Advertise: "localhost:1"}, kafka.Deps{
-		Admission: admission.New(admission.Config{}, admission.Deps{}), ControlPlane: alone{}, Logger: log,
-		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
-		Observe: func(string, string, time.Duration) {},
-	})
-	New(Config{Self: 1}, Deps{Server: server, ControlPlane: outdated{}, Logger: log})
-	res := serveOnce(t, server, &kmsg.ConsumerGroupHeartbeatRequest{Version: 1, Group: "g", MemberID: "m"})
-	if code := res.(*kmsg.ConsumerGroupHeartbeatResponse).ErrorCode; code != kerr.UnsupportedVersion.Code {
-		t.Errorf("got the code %d", code)
-	}
-}
 
 func TestPatternsMatchWholeNamesOfTheCurrentTopics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

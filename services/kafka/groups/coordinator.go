@@ -33,7 +33,7 @@ func (s *Service) now() storage.Time { return storage.Time(time.Since(s.started)
 func (s *Service) locate(name string) storage.BrokerID {
 	store, nodes := s.deps.ControlPlane, s.deps.Server.Nodes()
 	leader, ok := store.LeaderOfName(name)
-	if !ok || store.CheckContact(name) != nil || store.CachedState().Level < storage.LevelKafkaGroups {
+	if !ok || store.CheckContact(name) != nil {
 		return 0
 	}
 	if _, listens := nodes.Find(leader); listens {

@@ -17,7 +17,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"iter"
 	"log/slog"
 	"sync"
@@ -32,7 +31,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/group/consumer"
 	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -143,7 +141,7 @@ var (
 
 // require checks a group's name, and that the caller has one of the actions.
 func (s *Service) require(ctx context.Context, c *kafka.Call, name string, actions []access.Action) error {
-	if err := s.checkName(ctx, c, name); err != nil {
+	if err := checkName(ctx, c, name); err != nil {
 		return err
 	}
 	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(name)})
@@ -153,18 +151,8 @@ func (s *Service) require(ctx context.Context, c *kafka.Call, name string, actio
 	return err
 }
 
-func (s *Service) checkName(ctx context.Context, c *kafka.Call, name string) error {
+func checkName(ctx context.Context, c *kafka.Call, name string) error {
 	invalid := group.CheckKafkaName(name)
-	if s.deps.ControlPlane.CachedState().Level < storage.LevelKafkaGroupNames && group.NeedsLevelNames(name) {
-		state, err := s.deps.ControlPlane.ReadState(ctx)
-		if err != nil {
-			return err
-		}
-		if state.Level < storage.LevelKafkaGroupNames {
-			invalid = fmt.Errorf("a group.id that is not a valid topic name: %w",
-				&controlplane.LevelError{Needs: storage.LevelKafkaGroupNames, Cluster: state.Level})
-		}
-	}
 	if invalid == nil {
 		return nil
 	}

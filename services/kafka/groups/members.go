@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/group/classic"
 	"github.com/malachilog/malachi/internal/core/group/consumer"
 	"github.com/malachilog/malachi/internal/core/group/membership"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage"
@@ -56,12 +55,8 @@ func (s *Service) describeCoordinator(
 	}
 	// A group has one coordinator for all listeners. If that lacks the caller's, the caller waits.
 	node, ok := c.Nodes().Find(broker)
-	switch level := s.deps.ControlPlane.CachedState().Level; {
+	switch {
 	case err != nil && !isTransient(err):
-	case level < storage.LevelKafkaGroups:
-		tooLow := &controlplane.LevelError{Needs: storage.LevelKafkaGroups, Cluster: level}
-		err = kafka.Fail(kerr.CoordinatorNotAvailable, "%v", tooLow)
-		c.Warn(ctx, "a Kafka client is waiting to use a consumer group", "error", err)
 	case err != nil || broker == 0:
 		err = kerr.CoordinatorNotAvailable
 	case !ok:

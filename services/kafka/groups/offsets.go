@@ -95,16 +95,12 @@ func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err
 	case w.stored == nil:
 		w.stored = &group.Group{}
 	case !w.stored.IsKafka():
-		w.stored = s.showGroup(w.topic, w.stored)
+		w.stored = w.topic.ShowToKafka(w.stored, storage.FloorLevel)
 		if w.isUnjoined = w.stored.IsKafka(); !w.isUnjoined {
 			return group.ErrOtherKind
 		}
 	}
 	return err
-}
-
-func (s *Service) showGroup(t *metadata.Topic, g *group.Group) *group.Group {
-	return t.ShowToKafka(g, s.deps.ControlPlane.CachedState().Level)
 }
 
 // commit serves OffsetCommit.
@@ -149,7 +145,7 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 		}
 		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
 			id := metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}
-			cached := s.showGroup(topics[i].topic, s.deps.ControlPlane.CachedGroup(id))
+			cached := topics[i].topic.ShowToKafka(s.deps.ControlPlane.CachedGroup(id), storage.FloorLevel)
 			before[i] = cmp.Or(cached, new(group.Group)).Offsets
 		}
 		return err

@@ -104,22 +104,19 @@ func TestEachSectionIsCopiedAtItsOwnOffset(t *testing.T) {
 	}
 }
 
-func TestOnlyStandardFramesAreKeptAndOnlyAtTheirLevel(t *testing.T) {
+func TestOnlyStandardFramesAreKept(t *testing.T) {
 	inv.Covers(t, "INV-W15", "INV-O8")
 	plain := compressiontest.MakeRecords(30)
 	header := encode(-1, make([]kmsg.Record, 30)...)[:HeaderBytes]
 	standard := compressiontest.ListStandard(plain)
-	for _, hasLevel := range []bool{false, true} {
-		im := newImporter(new(int))
-		im.AllowsVerbatim = hasLevel
-		for i, f := range append(standard, compressiontest.ListNonstandard(plain)...) {
-			stored, err := im.Import(seal(append(set(header, offAttributes+1, byte(f.Codec)), f.Data...)), Target{})
-			h, _ := batch.ParseHeader(stored)
-			if want := hasLevel && i < len(standard); err != nil || h.IsVerbatim() != want {
-				t.Errorf("%s is verbatim: %t, want %t: %v", f.Name, h.IsVerbatim(), want, err)
-			} else if got := export(t, stored)[HeaderBytes:]; !bytes.Equal(got, plain) {
-				t.Errorf("%s has the records %x, want %x", f.Name, got, plain)
-			}
+	im := newImporter(new(int))
+	for i, f := range append(standard, compressiontest.ListNonstandard(plain)...) {
+		stored, err := im.Import(seal(append(set(header, offAttributes+1, byte(f.Codec)), f.Data...)), Target{})
+		h, _ := batch.ParseHeader(stored)
+		if want := i < len(standard); err != nil || h.IsVerbatim() != want {
+			t.Errorf("%s is verbatim: %t, want %t: %v", f.Name, h.IsVerbatim(), want, err)
+		} else if got := export(t, stored)[HeaderBytes:]; !bytes.Equal(got, plain) {
+			t.Errorf("%s has the records %x, want %x", f.Name, got, plain)
 		}
 	}
 }

@@ -75,8 +75,6 @@ type Importer struct {
 	Reserve func(bytes int) error
 	// Borrow returns a buffer that stays valid while the Importer is used.
 	Borrow func(bytes int) []byte
-	// AllowsVerbatim means that the cluster has storage.LevelVerbatimBatches.
-	AllowsVerbatim bool
 	// IsReserved, if not nil, names the headers that are dropped.
 	IsReserved func(header []byte) bool
 	// Now is the time of records without a timestamp.
@@ -141,7 +139,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	}
 	var verbatim batch.VerbatimBuilder
 	section := batch.Section{Records: uint32(src.count), BaseMillis: src.firstTime, Codec: codec, Data: b[HeaderBytes:]}
-	if im.AllowsVerbatim && im.isOneFrame && !im.hasDropped && verbatim.Add(section, payload) {
+	if im.isOneFrame && !im.hasDropped && verbatim.Add(section, payload) {
 		return verbatim.Build(options, keyless)
 	}
 	// A batch that is valid but not standard is rebuilt, so that every consumer can read it.

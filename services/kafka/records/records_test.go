@@ -25,7 +25,7 @@ var decoders = decompress.NewPool()
 func newImporter(reserved *int) *Importer {
 	return &Importer{
 		Decoders: decoders, Borrow: func(n int) []byte { return make([]byte, n) },
-		Reserve: func(n int) error { *reserved += n; return nil }, AllowsVerbatim: true,
+		Reserve: func(n int) error { *reserved += n; return nil },
 	}
 }
 

@@ -54,7 +54,7 @@ type Converted struct {
 
 // Converters decodes pages. It is safe for concurrent use.
 type Converters struct {
-	// AllowsVerbatim is set once the mirrors' cluster has storage.LevelVerbatimBatches.
+	// AllowsVerbatim has no effect.
 	AllowsVerbatim atomic.Bool
 
 	idle     chan *converter
@@ -133,7 +133,7 @@ func (pool *Converters) Convert(page *Page, partition int32, step copier.Step, n
 	c.builder.Reset()
 	w := &writer{
 		Converted: out, builder: &c.builder, built: c.built, partition: partition, step: step, base: step.From,
-		maxBytes: maxGrowth*page.Bytes() + spareBytes, allowsVerbatim: pool.AllowsVerbatim.Load(),
+		maxBytes: maxGrowth*page.Bytes() + spareBytes,
 		verbatim: batch.VerbatimBuilder{RefusesLarge: true}, // such a record gets a batch of its own
 	}
 	page.forEachBatch(func(b *kafkaBatch) bool {
@@ -178,7 +178,6 @@ type writer struct {
 	step      copier.Step
 	maxBytes  int
 
-	allowsVerbatim bool
 	// The open batch is either in builder or in verbatim.
 	verbatim    batch.VerbatimBuilder
 	verbatimEnd int64 // the offset after the last Kafka batch that verbatim has taken
@@ -226,7 +225,7 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 // storeVerbatim stores a whole Kafka batch unchanged, if it can.
 func (w *writer) storeVerbatim(b *kafkaBatch) {
 	hasOwnTimes, hasAllOffsets := b.Attributes&flagAppendTime == 0, int64(b.NumRecords) == b.end-b.FirstOffset
-	if !w.allowsVerbatim || b.plain == nil || b.Magic != currentMagic || !hasOwnTimes || !hasAllOffsets {
+	if b.plain == nil || b.Magic != currentMagic || !hasOwnTimes || !hasAllOffsets {
 		return
 	}
 	isFull := w.verbatim.Records() > 0 && w.verbatim.Bytes()+len(b.plain) > targetBytes

@@ -260,28 +260,29 @@ func TestVerbatimCopiesHaveTheSameRecordsAndOffsets(t *testing.T) {
 	plain := compressiontest.MakeRecords(n)
 	standard := compressiontest.ListStandard(plain)
 	frames := slices.Concat(standard, compressiontest.ListNonstandard(plain), []compressiontest.Frame{{Data: plain}})
-	rebuilding, keeping := NewConverters(), NewConverters()
-	keeping.AllowsVerbatim.Store(true)
+	converters := NewConverters()
 	rapid.Check(t, func(rt *rapid.T) {
 		step := copier.Step{From: rapid.Int64Range(0, 1).Draw(rt, "from"), Check: copier.NoMark}
-		page, offset, wantVerbatim := new(Page), int64(0), uint32(0)
+		page, uncompressed, offset, wantVerbatim := new(Page), new(Page), int64(0), uint32(0)
 		for _, i := range rapid.SliceOfN(rapid.IntRange(0, len(frames)-1), 1, 6).Draw(rt, "frames") {
 			offset += rapid.SampledFrom([]int64{0, 1, batch.MaxSpan - 5, 3 * batch.MaxSpan}).Draw(rt, "gap")
 			page.batches = append(kbin.AppendInt64(page.batches, offset),
 				newPage(frames[i].Codec, n, frames[i].Data).batches[offLength:]...)
+			uncompressed.batches = append(kbin.AppendInt64(uncompressed.batches, offset),
+				newPage(0, n, plain).batches[offLength:]...)
 			if i < len(standard) && offset >= step.From {
 				wantVerbatim += n
 			}
 			offset += n
 		}
-		kept, rebuilt := keeping.Convert(page, 3, step, 0), rebuilding.Convert(page, 3, step, 0)
+		kept, rebuilt := converters.Convert(page, 3, step, 0), converters.Convert(uncompressed, 3, step, 0)
 		got, verbatim := describeCopies(t, kept, step.From)
-		want, early := describeCopies(t, rebuilt, step.From)
+		want, _ := describeCopies(t, rebuilt, step.From)
 		if !slices.Equal(got, want) || kept.Fetched != rebuilt.Fetched {
 			rt.Fatalf("got %q and %+v, want %q and %+v", got, kept.Fetched, want, rebuilt.Fetched)
 		}
-		if verbatim < wantVerbatim || early > 0 {
-			rt.Fatalf("%d records are verbatim, and %d below the level; want %d and 0", verbatim, early, wantVerbatim)
+		if verbatim < wantVerbatim {
+			rt.Fatalf("%d records are verbatim, want at least %d", verbatim, wantVerbatim)
 		}
 	})
 }

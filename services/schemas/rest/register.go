@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/registry"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/schemas"
 )
 
@@ -93,10 +92,6 @@ func (c *call) register(ctx context.Context) (any, error) {
 		return nil, err
 	}
 	t, v, err := c.tryRegister(ctx, d)
-	if errors.As(err, new(*controlplane.LevelError)) && d.GUID != (schema.GUID{}) {
-		d.GUID = schema.GUID{} // the answer shows that it was not kept
-		t, v, err = c.tryRegister(ctx, d)
-	}
 	if errors.Is(err, registry.ErrOvertaken) {
 		t, v, err = c.repeatRegister(ctx, d)
 	}
