@@ -119,10 +119,10 @@ func (b *Broker) listMonitoredBrokers() (all []telemetry.Broker) {
 	return all
 }
 
-// isHealthReporter reports whether this is the working broker with the lowest ID, among those whose
-// version exports the health. The choice needs no quorum, whose loss must be reported too.
+// isHealthReporter reports whether this is the working broker with the lowest ID. The choice needs
+// no quorum, whose loss must be reported too.
 func (b *Broker) isHealthReporter() bool {
 	return !slices.ContainsFunc(b.cp.CachedState().Brokers, func(r root.Broker) bool {
-		return r.ID < b.self && r.Ready() && r.AdvertisedLevel >= storage.LevelHealthMetrics && !b.isImpaired(r.ID)
+		return r.ID < b.self && r.Ready() && !b.isImpaired(r.ID)
 	})
 }

@@ -16,7 +16,7 @@ const timeMarksTimeout = time.Minute
 func (b *Broker) indexTimestamps(ctx context.Context) {
 	b.tier.Topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		next := storage.Never // each command makes its topic due again
-		if !b.tier.Topics.Leads(t.UID) || t.IsStaging() || b.cp.CachedState().Level < storage.LevelTimeIndex {
+		if !b.tier.Topics.Leads(t.UID) || t.IsStaging() {
 			return next
 		}
 		ctx, cancel := context.WithTimeout(ctx, timeMarksTimeout)

@@ -131,11 +131,10 @@ func TestEarlyRollsEvenOutTheLoadsInOneRound(t *testing.T) {
 func TestNoEarlyRollWithoutAReliableLoad(t *testing.T) {
 	inv.Covers(t, "INV-Q3", "INV-Q5")
 	for name, change := range map[string]func(*crowd){
-		"older brokers may report nothing": func(o *crowd) { o.State.Level = storage.LevelBalance - 1 },
-		"a trickle":                        func(o *crowd) { o.setRates(1000, true) },
-		"a burst":                          func(o *crowd) { o.setRates(1<<20, false) },
-		"no writes":                        func(o *crowd) { o.setRates(0, false) },
-		"a broker has restarted":           func(o *crowd) { o.State.Brokers[3].Boot++ },
+		"a trickle":              func(o *crowd) { o.setRates(1000, true) },
+		"a burst":                func(o *crowd) { o.setRates(1<<20, false) },
+		"no writes":              func(o *crowd) { o.setRates(0, false) },
+		"a broker has restarted": func(o *crowd) { o.State.Brokers[3].Boot++ },
 	} {
 		bubble(t, func(t *testing.T) {
 			o := newCrowd(t, false)

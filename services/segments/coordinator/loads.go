@@ -62,8 +62,7 @@ func (c *Coordinator) refreshLoads() {
 	for _, r := range rates.Ranges {
 		written += r.Mean.Bytes
 	}
-	// Brokers of older versions report nothing, and would seem idle whatever they were given.
-	if st.Level < storage.LevelBalance || written*minLoadPeriod.Seconds() < float64(st.Policy.SegmentMaxBytes) {
+	if written*minLoadPeriod.Seconds() < float64(st.Policy.SegmentMaxBytes) {
 		return
 	}
 	l.shares, l.topics = map[storage.RangeID]share{}, map[storage.TopicUID]bool{}

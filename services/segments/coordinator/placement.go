@@ -169,8 +169,7 @@ func (c *Coordinator) buildOpenCommand(
 	if err != nil {
 		return nil, err
 	}
-	h := segment.Header{ID: id, Topic: t.Name, Slice: r.Slice, Base: base.Next(), CreateTime: at}
-	h.IndexesTimes = c.deps.ControlPlane.CachedState().Level >= storage.LevelTimeIndex
+	h := segment.Header{ID: id, Topic: t.Name, Slice: r.Slice, Base: base.Next(), CreateTime: at, IndexesTimes: true}
 	for _, p := range r.Parents {
 		h.Lineage = append(h.Lineage, segment.Parent(p))
 	}

@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -33,7 +32,7 @@ type sealHook func(context.Context, *metadata.SealSegment) (recorded bool)
 // Replace splits one range, or merges two sibling ranges given in keyspace order, and returns the
 // new ranges. It is idempotent and runs on the topic's coordinator. Errors: storage.ErrConflict
 // (they were replaced differently), storage.ErrInvalid, storage.ErrTooLarge (too many ranges),
-// *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
+// storage.ErrTopicNotFound, storage.ErrUnavailable.
 func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {
 	return c.replace(ctx, terms{}, ids)
 }
@@ -56,15 +55,10 @@ func (c *Coordinator) ReplaceAutomatically(
 	if err != nil {
 		return nil, fmt.Errorf("topic %s: %w", ids[0].Topic, err)
 	}
-	var on terms
+	on := terms{decision: &decision}
 	if len(ids) == 1 { // other splits can have used up the room since the decision
 		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
 		on.atMost = uint32(policy.MaxRanges)
-	}
-	// Below the level, only traffic causes splits. They are then recorded as if they were
-	// requested.
-	if c.deps.ControlPlane.CachedState().Level >= storage.LevelDemand {
-		on.decision = &decision
 	}
 	return c.replaceLocally(ctx, on, ids)
 }
@@ -187,12 +181,9 @@ func (c *Coordinator) replaceOnce(
 	// Try without seals first, so that an invalid request seals nothing. If the request is valid
 	// and a range has an open segment, the result is a conflict.
 	next, err = c.deps.ControlPlane.ReplaceRanges(ctx, cmd)
-	var level *controlplane.LevelError
-	isRetriable := !final && errors.Is(err, storage.ErrConflict)
-	lacksLevel := isRetriable && errors.As(err, &level)
-	needsSeals := isRetriable && !lacksLevel && len(open) > 0
+	needsSeals := !final && errors.Is(err, storage.ErrConflict) && len(open) > 0
 	if !needsSeals {
-		return next, final || lacksLevel, err
+		return next, final, err
 	}
 	defer c.markReplacing(ids)()
 	// This fences the segments. Their seals go into the command that replaces the ranges. No

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -86,10 +85,9 @@ func TestRejectedSplitSealsNothing(t *testing.T) {
 		topic := w.AddTopic("orders")
 		whole := topic.Owners()[0].ID
 		open := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
-		w.ReplaceErr = &controlplane.LevelError{Needs: storage.LevelRangeSplits, Cluster: 1}
-		var level *controlplane.LevelError
-		if _, err := w.coordinator().Replace(t.Context(), whole); !errors.As(err, &level) {
-			t.Errorf("below its level: %v", err)
+		w.ReplaceErr = storage.ErrTooLarge
+		if _, err := w.coordinator().Replace(t.Context(), whole); !errors.Is(err, storage.ErrTooLarge) {
+			t.Errorf("got %v, want ErrTooLarge", err)
 		}
 		if w.Topic(topic.UID).Range(whole).Open.ID != open.ID || w.Brokers[brokerA].Fenced > 0 {
 			t.Error("the range's segment was touched")

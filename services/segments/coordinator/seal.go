@@ -595,7 +595,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	// replica that was already sealed.
 	case r.Partition.Copied:
 		cmd.Unused = v.Controls
-	case c.deps.ControlPlane.CachedState().Level >= storage.LevelControlCounts:
+	default:
 		cmd.Controls = uint8(min(v.Controls, metadata.MaxControls))
 	}
 	// A split or merge commits this seal in its own command. If that command fails, the seal is

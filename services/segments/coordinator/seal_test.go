@@ -734,28 +734,23 @@ func TestBrokersDeclaredLostDoNotBlockSeals(t *testing.T) {
 	})
 }
 
-func TestSealRecordsControlBatchesFromTheirLevel(t *testing.T) {
-	for level, want := range map[storage.Level]uint64{
-		storage.LevelControlCounts - 1: 0, storage.LevelControlCounts: 2,
-	} {
-		bubble(t, func(t *testing.T) {
-			w := newWorld(t, brokerA, brokerB, brokerC)
-			w.State.Level = level
-			c := w.coordinator()
-			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
-			w.Do(func() {
-				w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 10, Controls: 1}
-				w.Brokers[brokerB].Unreachable = true
-				w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 12, Pos: 1200, Digest: 12, Controls: 2}
-			})
-			if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
-				t.Fatal(err)
-			}
-			if got := w.Segment(seg.ID).CountControls(); got != want {
-				t.Errorf("level %d: recorded %d control batches, want %d", level, got, want)
-			}
+func TestSealRecordsControlBatches(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		c := w.coordinator()
+		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+		w.Do(func() {
+			w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 10, Controls: 1}
+			w.Brokers[brokerB].Unreachable = true
+			w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 12, Pos: 1200, Digest: 12, Controls: 2}
 		})
-	}
+		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
+			t.Fatal(err)
+		}
+		if got := w.Segment(seg.ID).CountControls(); got != 2 {
+			t.Errorf("recorded %d control batches, want 2", got)
+		}
+	})
 }
 
 func TestSealTimerExpiresDespitePanics(t *testing.T) {

@@ -17,7 +17,7 @@ type clocks struct {
 
 func (c *Coordinator) readClocks() clocks {
 	now := clocks{own: c.deps.Now()}
-	if c.deps.AgreedTime != nil && c.deps.ControlPlane.CachedState().Level >= storage.LevelFallingTimes {
+	if c.deps.AgreedTime != nil {
 		now.agreed, now.hasMajority = c.deps.AgreedTime()
 	}
 	return now

@@ -51,18 +51,13 @@ func TestSegmentWithWrongAppendTimesIsSealed(t *testing.T) {
 	}
 }
 
-func TestTimesDoNotFallWhileOlderVersionsCanRun(t *testing.T) {
-	for level, wantFall := range map[storage.Level]bool{20: false, 21: true} {
-		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, brokerA)
-			w.State.Level = level
-			agree := func() (time.Time, bool) { return time.Now(), true }
-			c := &Coordinator{deps: w.coordinator().deps}
-			c.deps.AgreedTime = agree
-			last := storage.Time(time.Now().Add(time.Hour).UnixNano())
-			if falls := c.readClocks().chooseTime(last) < last; falls != wantFall {
-				t.Errorf("level %d: the time falls is %v", level, falls)
-			}
-		})
-	}
+func TestTimesFallIfTheClocksAgree(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &Coordinator{deps: newWorld(t, brokerA).coordinator().deps}
+		c.deps.AgreedTime = func() (time.Time, bool) { return time.Now(), true }
+		last := storage.Time(time.Now().Add(time.Hour).UnixNano())
+		if got := c.readClocks().chooseTime(last); got >= last {
+			t.Errorf("got the time %d, want one before %d", got, last)
+		}
+	})
 }
