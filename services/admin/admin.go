@@ -171,10 +171,6 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	described := s.describeTopic(ctx, t)
 	if !existed { // the overrides are the caller's own, even if its ACLs do not show settings
 		described.Overrides = t.Overrides.Texts()
-		// The Terraform provider of 0.7.0 fails unless the response repeats a size with its unit.
-		if size := req.GetOverrides()[override.NameMessageBytes]; size != "" && size != override.Inherit {
-			described.Overrides[override.NameMessageBytes] = size
-		}
 	}
 	return &v1.CreateTopicResponse{Topic: described, Existed: existed}, nil
 }
@@ -200,7 +196,7 @@ func (s *Service) describeTopic(ctx context.Context, t *metadata.Topic) *v1.Topi
 	}
 	st := s.deps.ControlPlane.CachedState()
 	policy, _ := st.PolicyOf(t)
-	out.Compacted, out.LegacyBehaviors = policy.Compaction, listLegacyBehaviors(st, t)
+	out.Compacted, out.LegacyBehaviors = policy.Compaction, listLegacyBehaviors(t)
 	addKeeping(out, st, t)
 	out.Warnings = append(out.Warnings, s.listCleanupObstacles(st, t)...)
 	out.Warnings = append(out.Warnings, warnOfMisplacedKeys(t)...)

@@ -10,7 +10,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -56,29 +55,13 @@ func (b Buckets) Allow(url string) error {
 		"bucket %s is not allowed: see allowed_buckets in the broker's configuration", url)
 }
 
-// allowBucket rejects a bucket that is not on the allowlist, or that an older broker of this
-// cluster could not open.
-func (s *Service) allowBucket(ctx context.Context, url string) error {
-	if err := s.deps.Buckets.Allow(url); err != nil {
-		return err
-	}
-	if t, _ := bucketurl.Parse(url); t.GCS == nil && t.Azure == nil {
-		return nil
-	}
-	st, err := s.deps.Cluster.ReadState(ctx)
-	if err == nil && st.Level < storage.LevelCloudBuckets {
-		return &controlplane.LevelError{Needs: storage.LevelCloudBuckets, Cluster: st.Level}
-	}
-	return err
-}
-
-// allowNewBucket is allowBucket for a call that starts to write to a bucket. A policy update does
-// not use it, because it may repeat the bucket that the policy already has.
-func (s *Service) allowNewBucket(ctx context.Context, url string) error {
+// allowNewBucket checks a bucket that a call starts to write to. A policy update checks only the
+// allowlist, because it may repeat the bucket that the policy already has.
+func (s *Service) allowNewBucket(url string) error {
 	if err := bucketurl.CheckSupported(url); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%v", err)
 	}
-	return s.allowBucket(ctx, url)
+	return s.deps.Buckets.Allow(url)
 }
 
 // flattenAllowError moves the wrapping context of an Allow error into its text. Clients see only

@@ -95,7 +95,7 @@ func (s *Service) rereadForDrain(ctx context.Context, req *v1.DeleteTopicRequest
 // shouldDrain reports whether a deletion keeps the records until they are uploaded. t is nil if it
 // could not be read. It then drains too, and the drain ends immediately if it is not tiered.
 func (s *Service) shouldDrain(req *v1.DeleteTopicRequest, t *metadata.Topic) bool {
-	if skipsFlush(req) || s.deps.ControlPlane.CachedState().Level < storage.LevelDrains {
+	if skipsFlush(req) {
 		return false
 	}
 	return t == nil || s.deps.Undeleter.PredictDeadline(t) != 0
@@ -137,12 +137,7 @@ func (s *Service) flushBeforeDeletion(
 	if s.shouldDrain(req, t) {
 		return t, metadata.SavedPart, whyNot // the end of the drain records what was saved
 	}
-	saved := s.deps.Tier.FindSaved(ctx, t)
-	hasOlderBrokers := s.deps.ControlPlane.CachedState().Level < storage.LevelSavedDeletions
-	if hasOlderBrokers && whyNot != "" && saved != metadata.SavedNothing {
-		saved = metadata.SavedUnknown // the bucket may lack a trim, and an undelete could not tell
-	}
-	return t, saved, whyNot
+	return t, s.deps.Tier.FindSaved(ctx, t), whyNot
 }
 
 // ListDeletedTopics lists the deletions that are recent enough for an undelete.
@@ -214,7 +209,7 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 	}()
 	want := restore.Options{
 		As:     req.GetAs(),
-		Allow:  func(url string) error { return s.allowBucket(ctx, url) },
+		Allow:  s.deps.Buckets.Allow,
 		OnOpen: reads.acquireSource,
 	}
 	if req.GetEndDrain() {

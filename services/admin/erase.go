@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch/keyforms"
 	"github.com/malachilog/malachi/services/tier/compactor"
@@ -110,8 +109,7 @@ func (s *Service) checkErasure(
 		return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "the markers of topic %s already have %d different values of "+
 			"marker_retention, which can include the default: use one of those", t.Name, compaction.MaxRetentions)
 	}
-	cp := s.deps.ControlPlane
-	return t, controlplane.CheckLevel(ctx, storage.LevelErasureRequests, cp.CachedState(), cp.ReadState)
+	return t, nil
 }
 
 // selectForms returns the stored keys to erase. It needs no grant to read: the caller learns only

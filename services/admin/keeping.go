@@ -145,9 +145,8 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, text))
 	}
 	if t.Overrides.HasDormantSize() {
-		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
-			"at that level, run `malachi topic upgrade %[2]s`",
-			override.NameMessageBytes, t.Name, storage.LevelLargeRecords))
+		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because an earlier version stored it: "+
+			"run `malachi topic upgrade %[2]s`", override.NameMessageBytes, t.Name))
 	}
 	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
 		out = append(out, fmt.Sprintf("in topic %s, %s", t.Name, s.Text))
@@ -156,9 +155,8 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 		return out
 	}
 	if t.Overrides.HasDormantTombstones() {
-		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
-			"at that level, run `malachi topic upgrade %[2]s`",
-			override.NameTombstones, t.Name, storage.LevelOwnTombstones))
+		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because an earlier version stored it: "+
+			"run `malachi topic upgrade %[2]s`", override.NameTombstones, t.Name))
 	}
 	p, _ := st.NamedPolicy(t.Policy)
 	for _, l := range listRetentionLimits(effective, t.Overrides) {

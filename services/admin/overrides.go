@@ -8,30 +8,18 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/gate"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // deriveOverrides returns a topic's overrides after an update. It authorizes nothing.
-func (s *Service) deriveOverrides(
-	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
-) (override.Set, error) {
-	set, err := gate.ApplyOverrides(ctx, s.deps.Cluster, t.Overrides, req.GetOverrides())
+func deriveOverrides(t *metadata.Topic, req *v1.UpdateTopicRequest) (override.Set, error) {
+	set, err := gate.ApplyOverrides(t.Overrides, req.GetOverrides())
 	if err != nil || !req.GetUpgrade() {
 		return set, err
 	}
-	st, err := s.deps.Cluster.ReadState(ctx) // the level may just have been raised
-	if err != nil {
-		return set, err
-	}
-	upgraded := set.Upgrade(t.Partitions.Count, st.Level)
-	if upgraded != set.Upgrade(t.Partitions.Count, storage.CurrentLevel) { // some differences would remain
-		return set, &controlplane.LevelError{Needs: storage.CurrentLevel, Cluster: st.Level}
-	}
-	return upgraded, nil
+	return set.Upgrade(t.Partitions.Count, storage.FloorLevel), nil
 }
 
 // updateOverrides is changeOverrides for an existing topic, which may have deletion protection.
@@ -39,7 +27,7 @@ func (s *Service) updateOverrides(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (override.Set, error) {
 	policy := *cmp.Or(req.Policy, &t.Policy)
-	set, err := s.deriveOverrides(ctx, t, req)
+	set, err := deriveOverrides(t, req)
 	if err != nil || (policy == t.Policy && set.KeepsLike(t.Overrides)) {
 		return set, err // another user may have authorized what the topic keeps
 	}
@@ -62,7 +50,7 @@ func allowsHold(ctx context.Context, req *v1.UpdateTopicRequest, actions ...acce
 func (s *Service) changeOverrides(
 	ctx context.Context, policy string, set override.Set, changes map[string]string,
 ) (override.Set, error) {
-	set, err := gate.ApplyOverrides(ctx, s.deps.Cluster, set, changes)
+	set, err := gate.ApplyOverrides(set, changes)
 	if err != nil {
 		return set, err
 	}
@@ -70,8 +58,8 @@ func (s *Service) changeOverrides(
 }
 
 // listLegacyBehaviors describes how a topic differs from a new one with the same settings.
-func listLegacyBehaviors(st *root.State, t *metadata.Topic) (out []*v1.LegacyBehavior) {
-	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, st.Level) {
+func listLegacyBehaviors(t *metadata.Topic) (out []*v1.LegacyBehavior) {
+	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, storage.FloorLevel) {
 		out = append(out, &v1.LegacyBehavior{Setting: l.Setting, Current: l.Current, Upgraded: l.Upgraded})
 	}
 	return out
@@ -79,8 +67,8 @@ func listLegacyBehaviors(st *root.State, t *metadata.Topic) (out []*v1.LegacyBeh
 
 // listUpgradeRisks returns what an upgrade changes for a topic's clients. The risks of keeping less
 // are those of any other change.
-func listUpgradeRisks(st *root.State, t *metadata.Topic) (risks []*v1.Risk) {
-	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, st.Level) {
+func listUpgradeRisks(t *metadata.Topic) (risks []*v1.Risk) {
+	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, storage.FloorLevel) {
 		if l.Risk != "" {
 			risks = append(risks, newRisk(v1.Risk_AFFECTS_CLIENTS, true, "in topic %s, %s", t.Name, l.Risk))
 		}

@@ -110,7 +110,7 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.allowNewBucket(ctx, req.GetSettings().GetTieringBucket()); err != nil {
+	if err := s.allowNewBucket(req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
 	var nonce metadata.Nonce
@@ -134,7 +134,7 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.allowBucket(ctx, req.GetSettings().GetTieringBucket()); err != nil {
+	if err := s.deps.Buckets.Allow(req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
 	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{

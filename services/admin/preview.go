@@ -40,7 +40,7 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 		err = s.previewBinding(ctx, p)
 	} else {
 		err = s.previewAllTopics(ctx, p)
-		p.out.Risks, p.out.SuggestedSettings = p.listPolicyRisks(), p.suggestSettings()
+		p.out.Risks = p.listPolicyRisks()
 	}
 	if err != nil {
 		return nil, err

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -12,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
@@ -180,19 +180,14 @@ func (s *Service) checkMinRanges(ctx context.Context, req *v1.UpdateTopicRequest
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"min_ranges applies only to elastic topics, because Kafka partitions never merge")
 	}
-	cp := s.deps.ControlPlane
-	return controlplane.CheckLevel(ctx, storage.LevelDemand, cp.CachedState(), cp.ReadState)
+	return nil
 }
 
 // setMinRanges stops automatic merges at the number of ranges that a request asks for, if any.
 func (s *Service) setMinRanges(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (*metadata.Topic, error) {
-	n := int(req.GetMinRanges())
-	// Below the level, no split is recorded as automatic, so none can be undone.
-	if n == 0 && s.deps.ControlPlane.CachedState().Level >= storage.LevelDemand {
-		n = int(req.GetRanges())
-	}
+	n := int(cmp.Or(req.GetMinRanges(), req.GetRanges()))
 	if t.IsPinned() { // the conversion has merged the ranges that were asked for
 		n = 1
 	}

@@ -65,7 +65,7 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 	if src.url, err = bucketurl.ReadOnly(from); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
-	if err := s.allowBucket(ctx, from); err != nil {
+	if err := s.deps.Buckets.Allow(from); err != nil {
 		return err
 	}
 	if cluster != "" {
@@ -128,7 +128,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		if err != nil {
 			return err
 		}
-		out.Cluster, out.MissingTopics, out.Adopts = from.cluster.String(), summary.Missing, summary.Adopts
+		out.Cluster, out.MissingTopics, out.Adopts = from.cluster.String(), summary.Missing, true
 		out.CompleteTime, out.RewindTime = findCompleteTimes(plans, summary)
 		for _, p := range plans {
 			out.Topics = append(out.Topics, restorableToProto(p))
@@ -208,7 +208,7 @@ func (s *Service) parseRestoreOptions(ctx context.Context, req restoreRequest) (
 		WithDeleted:           req.GetWithDeleted(),
 		AcceptOlderState:      req.GetAcceptOlderState(),
 		RestoreID:             req.GetRestoreId(),
-		Allow:                 func(url string) error { return s.allowBucket(ctx, url) },
+		Allow:                 s.deps.Buckets.Allow,
 	}, nil
 }
 

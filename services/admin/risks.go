@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
@@ -84,29 +83,6 @@ func (p *preview) listPolicyRisks() (risks []*v1.Risk) {
 	return risks
 }
 
-// suggestSettings turns off each limit that a policy would only inherit when its compaction is
-// turned on, unless the request asks to inherit it. That includes a limit that is off now: a hold
-// covers neither a confirmed change of "default", nor the topics that are created after a change.
-// From storage.LevelImpliedRetention, the update itself has turned those limits off.
-func (p *preview) suggestSettings() *v1.PolicySettings {
-	was, _ := p.Before.NamedPolicy(p.req.GetName())
-	will, _ := p.After.NamedPolicy(p.req.GetName())
-	if !p.req.GetSettings().GetCompaction() || was.Compaction || will.Name == root.DefaultPolicy {
-		return nil
-	}
-	isExposed := func(setting string) bool {
-		return !will.Settings.Sets(setting) && !slices.Contains(p.req.GetUnset(), setting)
-	}
-	out := &v1.PolicySettings{}
-	if isExposed("retention_max_age") {
-		out.RetentionMaxAge = &v1.MaxAge{Bound: &v1.MaxAge_Off{Off: true}}
-	}
-	if isExposed("retention_max_bytes") {
-		out.RetentionMaxBytes = &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}
-	}
-	return out
-}
-
 // listKeepingRisks returns the risks of changing a topic's binding, overrides or protection.
 func listKeepingRisks(c root.Change, before, after *metadata.Topic) (risks []*v1.Risk) {
 	was, _ := c.Before.PolicyOf(before)
@@ -154,9 +130,7 @@ func bindsToHiddenLoss(c root.Change, before *metadata.Topic, r root.Reduction) 
 // withHold returns after with the hold that the control plane would store for its change.
 func withHold(c root.Change, before, after *metadata.Topic, confirmed bool) *metadata.Topic {
 	held := *after
-	if c.After.Level >= storage.LevelHolds {
-		held.Hold = cmp.Or(c.HoldAfter(before, after, confirmed), before.Hold)
-	}
+	held.Hold = cmp.Or(c.HoldAfter(before, after, confirmed), before.Hold)
 	return &held
 }
 

@@ -127,7 +127,7 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	if err := validateBucketURL(req.GetTo()); err != nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "to: %v", err)
 	}
-	if err := s.allowNewBucket(ctx, req.GetTo()); err != nil {
+	if err := s.allowNewBucket(req.GetTo()); err != nil {
 		return nil, err
 	}
 	result, err := s.deps.Tier.MoveBucket(ctx, tier.Move{

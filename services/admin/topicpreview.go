@@ -61,7 +61,7 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 		for _, risk := range out.Risks { // the request names no setting, so its author may not expect them
 			risk.NeedsConsent = true
 		}
-		out.Risks = append(out.Risks, listUpgradeRisks(st, t)...)
+		out.Risks = append(out.Risks, listUpgradeRisks(t)...)
 	}
 	if admission.From(ctx).Permits(access.Need{Actions: toSeeSettings, Name: t.Name}) {
 		out.Warnings = listTopicWarnings(change.After, next)
@@ -90,7 +90,7 @@ func (s *Service) applySettings(
 	if _, exists := st.NamedPolicy(next.Policy); !exists && u.Policy != nil {
 		return nil, fmt.Errorf("policy %s: %w", next.Policy, storage.ErrPolicyNotFound)
 	}
-	if next.Overrides, err = s.deriveOverrides(ctx, t, req); err != nil {
+	if next.Overrides, err = deriveOverrides(t, req); err != nil {
 		return nil, err
 	}
 	if needs := topicconfig.Level(next.Settings); needs > st.Level && next.Overrides != t.Overrides {

@@ -8,6 +8,9 @@ import (
 	"github.com/malachilog/malachi/services/tier/restore"
 )
 
+// manualAdoption keeps the background job from adopting a topic before its test does.
+var manualAdoption = restore.Options{WithoutAdoption: true}
+
 func TestAdoptionContinuesAfterAnUnusedReservation(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		w.Store = newSlowStore()
@@ -24,7 +27,7 @@ func TestAdoptionContinuesAfterAnUnusedReservation(t *testing.T) {
 		defer n.KillAll()
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
-		if _, err := s.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{}); err != nil {
+		if _, err := s.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, manualAdoption); err != nil {
 			t.Fatal(err)
 		}
 		const repeats = 5

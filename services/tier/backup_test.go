@@ -22,7 +22,7 @@ func anyTopic(string) bool { return true }
 
 // backUpEverything starts a cluster whose bucket has each kind of backup.
 func backUpEverything(t *testing.T, w *World) {
-	w.Root.Level, w.ScrubInterval = storage.LevelSchemas, 20*time.Minute
+	w.ScrubInterval = 20 * time.Minute
 	topic, _ := w.FlushedTopic(t)
 	Pass(2 * time.Minute) // so that the groups are due at another time than the manifest
 	reset(w, topic, "readers", 1)

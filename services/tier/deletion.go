@@ -140,7 +140,7 @@ func (s *Service) listUploaders(t *metadata.Topic) (all []storage.BrokerID) {
 	return all
 }
 
-// requestPriority is only a hint, which earlier versions refuse.
+// requestPriority is only a hint, so it ignores errors.
 func (s *Service) requestPriority(ctx context.Context, b storage.BrokerID, topic storage.TopicUID) {
 	if b == s.Topics.Self {
 		s.Upload.Prioritize(topic)

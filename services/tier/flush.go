@@ -197,7 +197,7 @@ func (s *Service) requestProbes(ctx context.Context, uploaders map[storage.Broke
 			if b == s.Topics.Self {
 				s.Upload.Probe(ctx, id.Range.Topic)
 			} else {
-				_, _ = s.deps.SeeObject(ctx, b, id, 0, true) // only a hint, which earlier versions refuse
+				_, _ = s.deps.SeeObject(ctx, b, id, 0, true) // only a hint
 			}
 		})
 	}

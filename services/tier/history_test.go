@@ -32,7 +32,7 @@ func TestObjectThatArrivesAfterThePlanIsRestored(t *testing.T) {
 
 		n := w.WithSource()
 		defer n.KillAll()
-		n.Root.Level, n.Others["mem:/old"] = w.Root.Level, replica
+		n.Others["mem:/old"] = replica
 		n.StartAll()
 		requireHoles := func(want int) {
 			t.Helper()
@@ -67,11 +67,11 @@ func TestReplayAndAdoptionOverlapTheirRequests(t *testing.T) {
 
 		n := w.WithSource()
 		defer n.KillAll()
-		n.Root.Level, n.Store = w.Root.Level, newSlowStore()
+		n.Store = newSlowStore()
 		b := n.Brokers[BrokerA]
 		b.Start()
 		Pass(time.Minute)
-		must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{}))
+		must(t, restoreAll(t.Context(), n, "mem:/old", manualAdoption))
 		measure := func(what string, want int, work func()) {
 			began, gets := time.Now(), w.Store.Calls(memstore.Get)
 			work()

@@ -88,7 +88,7 @@ func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
 		n.StartAll()
 		s := n.Brokers[BrokerB].Service
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{}); err != nil {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, manualAdoption); err != nil {
 			t.Fatal(err)
 		}
 		adopt := func() (done int, err error) {

@@ -282,7 +282,6 @@ func TestRecoveryRefillsAVnodeFromTheBucket(t *testing.T) {
 func TestRecoveryRepeatsARaiseOfTheFactorThatTheSurvivorMissed(t *testing.T) {
 	inv.Covers(t, "INV-A7")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelGrowingFactor
 		w.CompleteRoot()
 		w.Root.RaiseBuiltInFactor(1)
 		topic := w.CreateTopic("orders", 1)

@@ -72,7 +72,7 @@ func TestRestorePlanRequests(t *testing.T) {
 	const (
 		count    = 20
 		perTopic = 4      // manifest, objects, groups, last flush
-		fixed    = 4      // the listings of the topics, watermarks and (twice) policies
+		fixed    = 3      // the listings of the topics, watermarks and policies
 		policies = 16 + 1 // their probes and manifest, which are read once
 	)
 	Bubble(t, func(t *testing.T, w *World) {
@@ -114,8 +114,8 @@ func TestRestorePlanRequests(t *testing.T) {
 		if err == nil {
 			_, err = s.Topic(t.Context(), "mem:/old", ClusterID, after, restore.Options{})
 		}
-		// cluster, watermarks, the source's level, versions, probes, policies, schemas
-		const want = 1 + 1 + 1 + 1 + 16 + 1 + 1 + perTopic
+		// cluster, watermarks, versions, probes, policies, schemas
+		const want = 1 + 1 + 1 + 16 + 1 + 1 + perTopic
 		if got := requests(w.Store) - before; err != nil || got != want {
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
@@ -133,7 +133,7 @@ func TestColdReadOfSmallObjects(t *testing.T) {
 	const count = 2 * coldread.MaxObjectsAhead
 	Bubble(t, func(t *testing.T, w *World) {
 		topic := w.CreateTopic("orders", 1)
-		w.Policy.LocalAge = tiering.Max(time.Duration(0))
+		w.Policy.LocalAge, w.Fold.After = tiering.Max(time.Duration(0)), 1000*time.Hour
 		for range count {
 			w.Seal(topic, 0, 2, BrokerA)
 		}

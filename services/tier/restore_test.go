@@ -118,7 +118,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 				t.Errorf("got %+v, want a plan for every topic except gone", p)
 			}
 			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID,
-				restore.Options{}); (err == nil) != (p.Plan != nil) {
+				manualAdoption); (err == nil) != (p.Plan != nil) {
 				t.Errorf("%s: got %v, want success: %t", p.Name, err, p.Plan != nil)
 			}
 		}
@@ -196,7 +196,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
 		n.StartAll()
 		s := n.Brokers[BrokerB].Service
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, manualAdoption)
 		if err != nil || r.Note == "" || r.Plan.Segments != 2 {
 			t.Fatalf("got %+v, %v; want Note set and Segments 2", r, err)
 		}
@@ -246,7 +246,7 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
 		n.StartAll()
 		s := n.Brokers[BrokerB].Service
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, manualAdoption)
 		if err != nil || r.Plan.Segments != 2 || len(r.Plan.Holes) != 0 {
 			t.Fatalf("got %+v, %v; want Segments 2 and no holes", r.Plan, err)
 		}
@@ -300,7 +300,7 @@ func TestRestoreRestartsRetention(t *testing.T) {
 			if _, err := s.Restore.Policies(t.Context(), "mem:/old", source); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); err != nil {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, manualAdoption); err != nil {
 				t.Fatal(err)
 			}
 			if err := s.Restore.Adopt(t.Context(), "orders", nil); err != nil {

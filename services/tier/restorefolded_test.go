@@ -85,7 +85,7 @@ func TestFoldedTopicIsRestoredAndAdopted(t *testing.T) {
 				faults[fault](source)
 				b := startRestoring(w, 8, map[string]*memstore.Store{"mem:/old": source})
 				before := writes(source)
-				uid := restoreOrders(b, w, "mem:/old", ClusterID, restore.Options{}, report)
+				uid := restoreOrders(b, w, "mem:/old", ClusterID, manualAdoption, report)
 				if n := b.CountFolded(w.Orders); fault == "none" && w.CountFolded(w.Orders) > 0 && n < 11-len(without) {
 					w.T.Errorf("only %d segments stay folded without %v", n, without)
 				}
@@ -126,7 +126,7 @@ func TestFoldedTopicOfManyRangesIsRestoredAndRecovered(t *testing.T) {
 				8,
 				map[string]*memstore.Store{"mem:/old": CopyOf(w.T.(*testing.T), w.Store, without...)},
 			)
-			restoreOrders(b, w, "mem:/old", ClusterID, restore.Options{}, report)
+			restoreOrders(b, w, "mem:/old", ClusterID, manualAdoption, report)
 			report(b.Service.Restore.Adopt(w.T.Context(), "orders", nil), b.DescribeSegments(w, w.Orders.UID))
 			b.Kill()
 		}
@@ -155,7 +155,7 @@ func TestRestoredFoldedTopicIsRestoredAgain(t *testing.T) {
 		}
 		first := startRestoring(w, 8, map[string]*memstore.Store{old: w.Store})
 		defer first.Kill()
-		restoreOrders(first, w, old, ClusterID, restore.Options{}, report)
+		restoreOrders(first, w, old, ClusterID, manualAdoption, report)
 		if err := first.Service.Flush(w.T.Context(), "orders", nil); err != nil {
 			w.T.Fatal(err)
 		}
@@ -206,7 +206,7 @@ func TestAdoptRebuildsLostPages(t *testing.T) {
 			"mem:/old",
 			ClusterID,
 			w.Orders.UID,
-			restore.Options{},
+			manualAdoption,
 		); err != nil {
 			w.T.Fatal(err)
 		}
@@ -221,25 +221,6 @@ func TestAdoptRebuildsLostPages(t *testing.T) {
 		}
 		DeleteKeysWith(w.T, w.Store, "")
 		report(b.DescribeSegments(w, w.Orders.UID))
-	})
-}
-
-func TestFoldedTopicNeedsItsFeatureLevel(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := NewBackupTwin(t, true)
-		n := w.WithSource()
-		n.Brokers[BrokerA].Start()
-		defer n.KillAll()
-		_, err := n.Brokers[BrokerA].Service.Restore.Topic(
-			t.Context(),
-			"mem:/old",
-			ClusterID,
-			w.Orders.UID,
-			restore.Options{},
-		)
-		if err == nil || !strings.Contains(err.Error(), "malachi cluster level 5") || n.Topic(w.Orders.UID) != nil {
-			t.Error(err)
-		}
 	})
 }
 
@@ -300,7 +281,7 @@ func TestAdoptLeavesRoomForWrites(t *testing.T) {
 		}
 		b := startRestoring(w, 8, map[string]*memstore.Store{"mem:/old": w.Store})
 		defer b.Kill()
-		if _, err := b.Service.Restore.Topic(t.Context(), "mem:/old", ClusterID, m.UID, restore.Options{}); err != nil {
+		if _, err := b.Service.Restore.Topic(t.Context(), "mem:/old", ClusterID, m.UID, manualAdoption); err != nil {
 			t.Fatal(err)
 		}
 		DeleteKeysWith(t, w.Store, ObjectOfSeq5)

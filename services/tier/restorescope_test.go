@@ -40,7 +40,6 @@ func setPolicy(w *World, name string, s root.Settings) {
 // backUpTwoBuckets leaves the topics clicks and accounts in the default bucket of w, and orders in
 // the bucket of its policy. All inherit a retention of a week.
 func backUpTwoBuckets(w *World) (orders storage.TopicUID) {
-	w.Root.Level = storage.CurrentLevel
 	w.CompleteRoot()
 	w.Others = map[string]*memstore.Store{archiveURL: memstore.New(memstore.Config{})}
 	w.Buckets = map[string]string{"orders": archiveURL}
@@ -64,7 +63,7 @@ func backUpTwoBuckets(w *World) (orders storage.TopicUID) {
 
 func newTarget(w *World) *World {
 	n := w.WithSource()
-	n.Others[archiveURL], n.Root.Level, n.Buckets = w.Others[archiveURL], storage.CurrentLevel, map[string]string{}
+	n.Others[archiveURL], n.Buckets = w.Others[archiveURL], map[string]string{}
 	n.CompleteRoot()
 	return n
 }
@@ -115,7 +114,7 @@ func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
 		w.KillAll()
 		n := newTarget(w)
 		defer n.KillAll()
-		n.MustApply(&metadata.AdoptLevel{Level: storage.LevelTransactions})
+		n.MustApply(&metadata.AdoptLevel{Level: storage.CurrentLevel})
 		n.CreateTopic(transaction.StagingTopic, 1)
 		n.StartAll()
 		did, err := n.Brokers[BrokerA].Service.Restore.Policies(t.Context(), "mem:/old", ClusterID)

@@ -41,7 +41,7 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 		if err := a.Reclaim(t.Context(), ""); err != nil {
 			t.Fatal(err)
 		}
-		r, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, topic.UID, restore.Options{})
+		r, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, topic.UID, manualAdoption)
 		if err != nil {
 			t.Fatal(err)
 		}

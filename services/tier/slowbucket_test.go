@@ -9,7 +9,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
-	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -77,7 +76,7 @@ func TestBulkWorkOverlapsItsRequests(t *testing.T) {
 		n.Store = newSlowStore()
 		n.StartAll()
 		Pass(time.Minute)
-		measureTrips(t, "restore", func() { must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{})) })
+		measureTrips(t, "restore", func() { must(t, restoreAll(t.Context(), n, "mem:/old", manualAdoption)) })
 		measureTrips(t, "backward scan", func() {
 			for _, seg := range slices.Backward(n.CachedTopics(0)[0].Ranges()[0].Sealed) {
 				_, err := n.Brokers[BrokerA].Service.Buckets.Read(t.Context(), seg, seg.Base, seg.End, 1,
@@ -94,6 +93,7 @@ func TestBulkWorkOverlapsItsRequests(t *testing.T) {
 func TestEvictionAndDeletionOverlapTheirRequests(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		w.Store, w.Grace = newSlowStore(), time.Second
+		w.Fold.Segments = manySegments // so that nothing is evicted early for folding
 		topic := fillSlowBucket(w, "orders", manySegments)
 		segments := func() []*metadata.Segment { return w.Topic(topic.UID).Ranges()[0].Sealed }
 		w.StartAll()
@@ -145,7 +145,7 @@ func TestAdoptionOutlastsThrottlingOfEitherBucket(t *testing.T) {
 				n := w.WithSource()
 				defer n.KillAll()
 				n.StartAll()
-				must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{}))
+				must(t, restoreAll(t.Context(), n, "mem:/old", manualAdoption))
 				store := n.Store
 				if source {
 					store = w.Store

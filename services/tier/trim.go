@@ -95,7 +95,7 @@ type Trim struct {
 	DryRun bool
 	// KafkaOffsets, instead of Before, selects the records below an offset of a partition.
 	KafkaOffsets map[int32]int64
-	// BucketOptional lets an exact trim succeed before its buckets record it.
+	// BucketOptional lets the trim succeed before its buckets record it.
 	BucketOptional bool
 }
 
@@ -106,10 +106,9 @@ type Trimmed struct {
 	Open int // only in a dry run; their offsets are counted, their bytes are not
 }
 
-// Trim deletes records from the front of a topic's ranges. Below storage.LevelExactTrims, it takes
-// only whole sealed segments, and compares a time with their seals. On success the topic's buckets
-// have recorded the trim, so a restore does not undo it. With BucketOptional, an exact trim can
-// succeed before that. It is safe to repeat.
+// Trim deletes records from the front of a topic's ranges. On success the topic's buckets have
+// recorded the trim, so a restore does not undo it. With BucketOptional, it can succeed before
+// that. It is safe to repeat.
 //
 // A range in which the bound cannot be found still loses the segments that are known to precede it,
 // and the call then fails. A dry run then fails too, because its counts would be too low.
@@ -123,34 +122,18 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	}
 	trim.UID, out.UID = t.UID, t.UID
 	// The bound is fixed before the seals, so that records which arrive during the seals are kept.
-	// Below storage.LevelExactTrims, All cannot keep those that share a segment with older records.
 	//
 	// If a range cannot be searched, its bound is too low but safe. The trim then continues, and
 	// reports unresolved at the end.
 	bound, unresolved := s.resolveBound(ctx, t, trim)
-	bound.SkipsPages = bound.IsExact && trim.BucketOptional
-	var open []storage.SegmentID
-	if bound.IsExact {
-		open = listSealsFor(t, bound, trim.All)
-	} else if trim.All {
-		if unresolved != nil {
-			return out, unresolved
-		}
-		open = listSealsFor(t, bound, true)
-	}
+	bound.SkipsPages = trim.BucketOptional
+	open := listSealsFor(t, bound, trim.All)
 	if len(open) > 0 && !trim.DryRun {
-		if bound.IsExact {
-			unresolved = cmp.Or(unresolved, s.sealOrSpare(ctx, t, open, bound))
-		} else if err := s.sealAndWait(ctx, t, open); err != nil {
-			return out, err
-		}
+		unresolved = cmp.Or(unresolved, s.sealOrSpare(ctx, t, open, bound))
 		// Read the topic again to see the seals. trim.UID is set now, so this cannot find a new
 		// topic of the same name.
 		if t, err = s.readTrimmable(ctx, trim); err != nil {
 			return out, err
-		}
-		if !bound.IsExact {
-			extendToSeals(t, open, bound)
 		}
 	}
 	if trim.KafkaOffsets != nil { // Kafka Streams deletes records while their producers can still retry
@@ -159,11 +142,6 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	out.Expired, err = s.Retention.ExpireBefore(ctx, t, bound, trim.DryRun)
 	if trim.DryRun && trim.All {
 		out.Open, out.Hidden = len(open), 0 // the open segments would be sealed and deleted
-	}
-	if trim.DryRun && !bound.IsExact {
-		for _, id := range open {
-			out.Offsets += uint64(bound.Offsets[id.Range] - t.Range(id.Range).Open.Base)
-		}
 	}
 	if err == nil && trim.DryRun && unresolved != nil {
 		err = fmt.Errorf("the records that a trim of topic %s would delete cannot be counted, because a range could "+
@@ -176,7 +154,7 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	// The trim is now durable in the metadata, but a restore would undo it until a manifest records
 	// it. That is done even if nothing was deleted, because this call may repeat a trim that failed
 	// at this step.
-	if bound.IsExact && trim.BucketOptional {
+	if trim.BucketOptional {
 		s.tryRecordTrim(ctx, t, trim)
 	} else {
 		err = s.recordTrim(ctx, trim)
@@ -192,16 +170,6 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 			t.Name, storage.Text(err), storage.ErrUnavailable)
 	}
 	return out, nil
-}
-
-// extendToSeals raises a bound to the ends of the segments that a trim has sealed. They may have
-// grown since the bound was fixed, and a trim that is not exact would then keep all their records.
-func extendToSeals(t *metadata.Topic, sealed []storage.SegmentID, bound retention.Bound) {
-	for _, id := range sealed {
-		if seg := t.Segment(id); seg != nil {
-			bound.Offsets[id.Range] = seg.End.Next()
-		}
-	}
 }
 
 // listSealsFor returns the open segments that a trim must seal first. A trim never ends in the open
@@ -230,16 +198,9 @@ func (s *Service) sealOrSpare(
 	return err
 }
 
-// resolveBound converts a request into an offset for each range. Below storage.LevelExactTrims, a
-// time stays a time. After an error the bound is still safe, but selects too little.
+// resolveBound converts a request into an offset for each range. After an error the bound is still
+// safe, but selects too little.
 func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim) (retention.Bound, error) {
-	bound := retention.Bound{
-		IsExact: s.Topics.CachedState().Level >= storage.LevelExactTrims, IsKafka: trim.KafkaOffsets != nil,
-	}
-	if !bound.IsExact && !bound.IsKafka && !trim.All {
-		bound.Time = trim.Before
-		return bound, nil
-	}
 	ctx, cancel := limitStep(ctx, maxBoundTime)
 	defer cancel()
 	ranges := t.Ranges()
@@ -247,7 +208,7 @@ func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim
 	each.Run(len(ranges), maxConcurrentBounds, func(i int) {
 		offsets[i], errs[i] = s.findFirstKept(ctx, t, ranges[i], trim)
 	})
-	bound.Offsets = make(map[storage.RangeID]storage.Offset, len(ranges))
+	bound := retention.Bound{Offsets: map[storage.RangeID]storage.Offset{}, IsKafka: trim.KafkaOffsets != nil}
 	for i, r := range ranges {
 		bound.Offsets[r.ID] = offsets[i]
 	}

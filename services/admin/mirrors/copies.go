@@ -41,11 +41,6 @@ func (s *Service) CopyBatches(ctx context.Context, req *v1.CopyBatchesRequest) (
 		if err != nil {
 			return nil, &rpc.Error{Reason: v1.Reason_INVALID_BATCH, Text: fmt.Sprint("batch ", i), Cause: err}
 		}
-		if h.IsVerbatim() {
-			if err := s.checkLevel(ctx, storage.LevelVerbatimBatches); err != nil {
-				return nil, err
-			}
-		}
 		copies[i] = produce.Copy{Partition: b.GetPartition(), Data: b.GetBatch(), Header: h}
 		highest[b.GetTopicIndex()] = max(highest[b.GetTopicIndex()], b.GetPartition())
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -96,7 +95,7 @@ func (s *Service) copyGroup(ctx context.Context, t *metadata.Topic, g *v1.Copied
 		return s.moveGroup(ctx, t, name, group.Change{Kind: group.Delete})
 	}
 	changed = dropStored(parseOffsets(g.GetCheckpoint()).LimitTo(stored.Offsets), stored.Checkpoint)
-	if len(changed) == 0 || s.cp.CachedState().Level < storage.LevelMirrorCheckpoints {
+	if len(changed) == 0 {
 		return nil
 	}
 	return s.changeGroup(ctx, t, name, group.Change{Kind: group.Checkpoint, Offsets: changed})
@@ -174,14 +173,10 @@ func (s *Service) RewindMirrorGroups(
 	if err != nil {
 		return nil, err
 	}
-	levelErr := s.checkLevel(ctx, storage.LevelMirrorCheckpoints)
-	if _, isTooLow := errors.AsType[*controlplane.LevelError](levelErr); levelErr != nil && !isTooLow {
-		return nil, levelErr
-	}
-	if err := cmp.Or(levelErr, checkPromoted(t)); err != nil && !req.GetDryRun() {
+	if err := checkPromoted(t); err != nil && !req.GetDryRun() {
 		return nil, err
 	}
-	out := &v1.RewindMirrorGroupsResponse{CanRewind: levelErr == nil, OnlyToCheckpoints: req.GetOnlyToCheckpoints()}
+	out := &v1.RewindMirrorGroupsResponse{CanRewind: true, OnlyToCheckpoints: req.GetOnlyToCheckpoints()}
 	if !t.HasCopiedHead() && !hasLostSource(t) {
 		return out, nil
 	}
@@ -209,8 +204,4 @@ func (s *Service) RewindMirrorGroups(
 		}
 	})
 	return out, nil
-}
-
-func (s *Service) checkLevel(ctx context.Context, level storage.Level) error {
-	return controlplane.CheckLevel(ctx, level, s.cp.CachedState(), s.cp.ReadState)
 }

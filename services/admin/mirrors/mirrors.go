@@ -136,7 +136,7 @@ func (s *Service) parseCreation(ctx context.Context, req *v1.CreateMirrorRequest
 	}
 	var err error
 	n.Policy = req.GetPolicy()
-	n.Overrides, err = gate.ApplyOverrides(ctx, s.cp, override.Set{}, req.GetOverrides())
+	n.Overrides, err = gate.ApplyOverrides(override.Set{}, req.GetOverrides())
 	if err == nil {
 		err = gate.AuthorizeOverrides(ctx, s.cp, n.Policy, n.Overrides)
 	}

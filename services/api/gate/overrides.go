@@ -68,27 +68,16 @@ func AuthorizeOverrides(ctx context.Context, cluster StateReader, policy string,
 }
 
 // ApplyOverrides returns a topic's overrides after the changes of a native request. It authorizes
-// nothing. Errors: storage.ErrInvalid, and those of ReadState.
-func ApplyOverrides(
-	ctx context.Context, cluster StateReader, before override.Set, changes map[string]string,
-) (override.Set, error) {
+// nothing. Errors: storage.ErrInvalid.
+func ApplyOverrides(before override.Set, changes map[string]string) (override.Set, error) {
 	changes, err := override.Normalize(changes)
 	if err != nil {
 		return before, err
 	}
-	dependsOnLevel := override.DeclaresSize(changes) || changes[override.NameTombstones] != "" ||
-		changes[override.NameCompression] != ""
-	if !dependsOnLevel {
-		return before.With(changes)
-	}
-	state, err := cluster.ReadState(ctx) // the level may just have been raised
-	if err != nil {
-		return before, err
-	}
-	before.ResolveUnits(changes, state.Level)
+	before.ResolveUnits(changes, storage.FloorLevel)
 	set, err := before.With(changes)
 	if err != nil {
 		return set, err
 	}
-	return set.AfterDeclaring(before, changes, state.Level), nil
+	return set.AfterDeclaring(before, changes, storage.FloorLevel), nil
 }

@@ -160,9 +160,7 @@ func (s *Service) warn(ctx context.Context, err error) {
 	}
 }
 
-func (s *Service) isEnabled() bool {
-	return s.deps.ReadServedEnds != nil && s.topics.CachedState().Level >= storage.LevelWatermarks
-}
+func (s *Service) isEnabled() bool { return s.deps.ReadServedEnds != nil }
 
 // findHome returns the URL of the bucket that gets a topic's watermarks, or "".
 func (s *Service) findHome(t *metadata.Topic) string {

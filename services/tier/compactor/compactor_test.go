@@ -454,9 +454,8 @@ func TestUntrustedClockIsNotAFinalError(t *testing.T) {
 
 func TestRequestsAreRefusedWithTheirRemedy(t *testing.T) {
 	for remedy, breakIt := range map[string]func(*fixture){
-		"--tiering on":        func(f *fixture) { f.Policy.Tiering = false },
-		"tiering resume":      func(f *fixture) { f.Root.TieringPaused = true },
-		"upgrade all brokers": func(f *fixture) { f.Root.Level = storage.LevelCompaction - 1 },
+		"--tiering on":   func(f *fixture) { f.Policy.Tiering = false },
+		"tiering resume": func(f *fixture) { f.Root.TieringPaused = true },
 	} {
 		t.Run(remedy, func(t *testing.T) {
 			bubble(t, func(t *testing.T, f *fixture) {

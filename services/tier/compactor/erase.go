@@ -60,8 +60,8 @@ type Key struct {
 }
 
 // Erase starts the erasure of all records that some keys have now, and returns its ID. t must come
-// from CheckErasable. markerRetention is 0 for the default; the caller checks the level of any
-// other. After an error, a key may be deleted but not erased; repeating the call is safe.
+// from CheckErasable. markerRetention is 0 for the default. After an error, a key may be deleted
+// but not erased; repeating the call is safe.
 //
 // Each key gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(
@@ -74,14 +74,10 @@ func (s *Service) Erase(
 	}
 	// Without room for the default, the marker follows only the policy, which is better than a
 	// refusal.
-	if markerRetention == 0 && t.Compaction.HasRoomFor(compaction.DefaultRetention) &&
-		s.topics.CachedState().Level >= storage.LevelDefaultMarkers {
+	if markerRetention == 0 && t.Compaction.HasRoomFor(compaction.DefaultRetention) {
 		markerRetention = time.Duration(compaction.DefaultRetention)
 	}
-	var request uint64
-	if s.topics.CachedState().Level >= storage.LevelErasureRequests {
-		request = max(rand.Uint64(), 1)
-	}
+	request := max(rand.Uint64(), 1)
 	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
 	var erasures []compaction.Erasure
 	for _, key := range keys {
@@ -124,16 +120,13 @@ func (s *Service) appendMarkers(
 ) ([]compaction.Erasure, error) {
 	ranges := listCandidates(t, key)
 	erasures := make([]compaction.Erasure, len(ranges))
-	expires := s.topics.CachedState().Level >= storage.LevelExpiringMarkers
 	endAt := func(i int, r storage.RangeID, o storage.Offset, state compaction.MarkerState) {
 		erasures[i] = compaction.Erasure{
-			Key:      compaction.DigestOf(key),
-			Timeline: r.Timeline,
-			RangeSeq: r.Seq,
-			Marker:   o,
-		}
-		if expires {
-			erasures[i].MarkerState = state
+			Key:         compaction.DigestOf(key),
+			Timeline:    r.Timeline,
+			RangeSeq:    r.Seq,
+			Marker:      o,
+			MarkerState: state,
 		}
 	}
 	var marked []int32 // the partitions that get a tombstone; nil for all ranges
@@ -292,9 +285,6 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 
 // scrubRaftLogs removes the digests of the erased keys, which only old commands and snapshots have.
 func (s *Service) scrubRaftLogs(ctx context.Context, t *metadata.Topic) error {
-	if s.topics.CachedState().Level < storage.LevelExpiringMarkers {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
 	defer cancel()
 	select {

@@ -25,7 +25,6 @@ func TestRecoveryKeepsHolds(t *testing.T) {
 			Name: name, UID: f.uid, Nonce: f.NextNonce(), ExpectVersion: f.topic().MetaVersion,
 			DeletionProtection: new(true), Hold: hold,
 		})
-		f.Root.Level = storage.LevelHolds
 		next, res := f.Root.DryRun(&root.UpdatePolicy{
 			Nonce: f.NextNonce(), ExpectVersion: f.Root.PolicyVersion, Time: now,
 			Change: root.Settings{RetentionMaxAge: new(tiering.Max(2 * time.Hour))},

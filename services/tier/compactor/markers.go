@@ -56,8 +56,7 @@ func (p *plan) isMarkerSetDue(set *compaction.MarkerSet) bool {
 	return p.hasElapsed(max(set.Time, p.topic.RestoreTime), retention)
 }
 
-// findDueSet returns an index, or -1. The sets of one retention are removed in their order, which
-// is all that a cluster below storage.LevelErasureRequests can record.
+// findDueSet returns an index, or -1. The sets of one retention are removed in their order.
 func (p *plan) findDueSet() int {
 	isAging := map[storage.Time]bool{}
 	for i, set := range p.topic.Compaction.Markers {

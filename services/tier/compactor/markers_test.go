@@ -36,11 +36,27 @@ func (f *fixture) expireMarkersAfter(days int) {
 	})
 }
 
+// eraseWithoutRetention records an erasure as versions before 0.8.0 did. Those before 0.6.0 used
+// compaction.MarkerKept.
+func (f *fixture) eraseWithoutRetention(key string, state compaction.MarkerState) {
+	r, offset, err := f.AppendMarker(f.T.Context(), f.topic(), f.topic().Owners()[0], []byte(key))
+	f.must(err)
+	f.MustApply(&metadata.Compact{
+		TopicName: name, Topic: f.uid, Time: storage.Time(time.Now().UnixNano()),
+		Step: metadata.RequestErasure{Erasure: compaction.Erasure{
+			Key: compaction.DigestOf([]byte(key)), Timeline: r.Timeline, RangeSeq: r.Seq, Marker: offset,
+			MarkerState: state,
+		}},
+	})
+	f.addToTwin(f.topic().Range(r).Last().ID)
+	f.twin[len(f.twin)-1].erasure = f.topic().FindErasure(r, offset).ID
+	Pass(time.Millisecond)
+}
+
 func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
-		f.Root.Level = storage.LevelDefaultMarkers - 1
 		f.StartAll()
-		f.erase("a")
+		f.eraseWithoutRetention("a", compaction.MarkerExpiring)
 		f.skipDays(30)
 		f.expect("-a")
 		f.expireMarkersAfter(1)
@@ -190,20 +206,18 @@ func TestMarkerStaysForALongerTombstoneRetention(t *testing.T) {
 	})
 }
 
-func TestOnlyMarkersOfRecordedErasuresAtTheLevelExpire(t *testing.T) {
+func TestOnlyMarkersThatAreRecordedAsExpiringExpire(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(t *testing.T, f *fixture) {
 		f.expireMarkersAfter(1)
-		f.Root.Level = storage.LevelExpiringMarkers - 1
 		f.StartAll()
 		f.write("old", "a", "failed", "b")
-		f.erase("old")
-		f.Do(func() { f.Root.Level = storage.LevelExpiringMarkers })
-		f.erase("a")
+		f.eraseWithoutRetention("old", compaction.MarkerKept)
+		f.eraseWithoutRetention("a", compaction.MarkerExpiring)
 		_, _, err := f.AppendMarker(t.Context(), f.topic(), f.topic().Owners()[0], []byte("failed"))
 		f.must(err)
 		f.addToTwin(f.topic().Owners()[0].Last().ID)
-		f.erase("b")
+		f.eraseWithoutRetention("b", compaction.MarkerExpiring)
 		f.skipDays(1)
 		f.KillAll()
 		f.restoreWith(func() { f.StartAll() })

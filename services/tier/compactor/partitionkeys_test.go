@@ -32,7 +32,7 @@ func (f *fixture) recreate(n int) {
 	})
 }
 
-// repartition leaves no time, as below storage.LevelPartitionerChoice.
+// repartition leaves no time, as versions before 0.6.0 did.
 func (f *fixture) repartition(n int) { f.repartitionAt(n, time.Unix(0, 0)) }
 
 func (f *fixture) repartitionAt(n int, at time.Time) {
@@ -192,7 +192,7 @@ func findKey(layout partition.Topic, homes ...int32) string {
 
 // dateDeletions raises the shard's level, as a broker does before its next command.
 func (f *fixture) dateDeletions() {
-	f.MustApply(&metadata.AdoptLevel{Level: storage.LevelPartitionerChoice})
+	f.MustApply(&metadata.AdoptLevel{Level: storage.CurrentLevel})
 }
 
 func (f *fixture) trimPartition(number int32) {

@@ -75,12 +75,7 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 	if err != nil {
 		return nil, err
 	}
-	why := s.findObstacleInSettings(t)
-	if s.topics.CachedState().Level < storage.LevelCompaction {
-		why = fmt.Sprintf("the cluster is below feature level %d: upgrade all brokers, and run "+
-			"`malachi cluster level %[1]d`", storage.LevelCompaction)
-	}
-	if why != "" {
+	if why := s.findObstacleInSettings(t); why != "" {
 		return nil, fmt.Errorf("cannot rewrite topic %s, because %s: %w", name, why, storage.ErrConflict)
 	}
 	if why := s.topics.ClockFault(); why != "" { // an isolated broker has no clocks to compare

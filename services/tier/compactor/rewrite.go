@@ -223,7 +223,7 @@ func (p *pass) writeObject(
 	first, last := from[0], from[len(from)-1]
 	key := tiering.Name{Segment: first.ID, Base: first.Base, Attempt: p.number}.Key(p.deps.Buckets.Cluster)
 	header := p.deps.Buckets.HeaderOf(first)
-	header.IndexesTimes = p.topics.CachedState().Level >= storage.LevelTimeIndex
+	header.IndexesTimes = true
 	var tally *segment.Summary
 	options := objectstore.PutOptions{IfAbsent: true, StorageClass: p.plan.policy.StorageClass}
 	size, err := objectstore.Stream(ctx, b, key, options, func(out io.Writer) error {
@@ -259,11 +259,7 @@ func (p *pass) writeObject(
 	}
 	details := metadata.Details{Compacted: &compaction.Segment{Pass: p.number, Records: tally.DataRecords}}
 	if replaced := countRetained(p.plan.topic, slices.Values(from)); replaced < uint64(size) {
-		if p.topics.CachedState().Level >= storage.LevelReplacedBytes {
-			details.Compacted.ReplacedBytes = replaced
-		} else if err := p.checkRoom(ctx, uint64(size)-replaced); err != nil {
-			return nil, err
-		}
+		details.Compacted.ReplacedBytes = replaced
 	}
 	if lost := last.Loss(); last.LostTail() > 0 {
 		details.Loss = &metadata.Loss{
@@ -285,23 +281,4 @@ func countRetained(t *metadata.Topic, entries iter.Seq[*metadata.Segment]) (n ui
 		}
 	}
 	return n
-}
-
-// checkRoom stops an erasure whose growth would take the topic over its size limit, in a cluster
-// that cannot record the replaced size.
-func (p *pass) checkRoom(ctx context.Context, growth uint64) error {
-	if len(p.plan.erasures) == 0 {
-		return nil
-	}
-	t, err := p.confirmCurrent(ctx)
-	if err != nil {
-		return err
-	}
-	if limit := p.topics.Policy(t).RetentionBytes; limit.On &&
-		countRetained(t, topics.SealedSegments(t))+growth > limit.Value {
-		return fmt.Errorf("the rewritten segments are larger, so the size limit would delete records of other keys: "+
-			"upgrade all brokers and run `malachi cluster level %d`, or raise the topic's size limit: %w",
-			storage.LevelReplacedBytes, storage.ErrTooLarge)
-	}
-	return nil
 }

@@ -248,7 +248,7 @@ func (s *simulation) loseCluster() {
 func (f *fixture) restoreWith(start func()) {
 	old := f.World
 	f.World = old.WithSource()
-	f.Root.Level, f.Policy, f.Fold, f.Compact = storage.CurrentLevel, old.Policy, old.Fold, old.Compact
+	f.Policy, f.Fold, f.Compact = old.Policy, old.Fold, old.Compact
 	start()
 	_, err := f.Brokers[BrokerA].Service.Restore.Topic(f.T.Context(), "mem:/old", old.Cluster, f.uid,
 		restore.Options{WithoutPolicies: true})

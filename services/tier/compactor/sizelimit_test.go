@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/topics"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -96,19 +95,5 @@ func TestSegmentThatAnErasureSealsCountsLater(t *testing.T) {
 		f.expectNothingExpired()
 		Pass(root.DefaultSegmentMaxAge)
 		f.Await("expired", func() bool { return f.topic().Ranges()[0].Start > 0 })
-	})
-}
-
-func TestErasureWaitsWhileItsGrowthCannotBeRecorded(t *testing.T) {
-	inv.Covers(t, "INV-F6")
-	bubble(t, func(_ *testing.T, f *fixture) {
-		f.Root.Level = storage.LevelReplacedBytes - 1
-		f.fillToLimit()
-		f.erase("k1")
-		f.expectNothingExpired()
-		f.expectActivity("the size limit would delete records of other keys")
-		f.Do(func() { f.Root.Level = storage.LevelReplacedBytes })
-		f.awaitRequests()
-		f.expectNothingExpired()
 	})
 }

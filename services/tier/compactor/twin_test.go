@@ -52,7 +52,7 @@ func bubble(t *testing.T, test func(*testing.T, *fixture)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := &fixture{World: NewFoldingWorld(t), shrinks: true}
-		f.Root.Level, f.Policy.Compaction = storage.CurrentLevel, true
+		f.Policy.Compaction = true
 		f.CompleteRoot()
 		f.uid = f.CreateTopic(name, 1).UID
 		defer func() { f.KillAll() }()

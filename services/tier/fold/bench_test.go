@@ -205,7 +205,7 @@ func TestQuietTopicRequests(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := NewWorld(t)
 			defer w.KillAll()
-			w.Root.Level, w.Grace, w.SweepInterval = storage.LevelFolding, 24*time.Hour, time.Hour
+			w.Grace, w.SweepInterval = 24*time.Hour, time.Hour
 			for i := range topics {
 				topic := w.CreateTopic(fmt.Sprint("t", i, "-"), 1)
 				for range 2*benchRun + i*benchRun/topics { // the topics fold at evenly spread times

@@ -4,8 +4,8 @@
 //
 // A topic's coordinator stores a page, reads it back, and then proposes a command that applies only
 // if the entries are unchanged. An interruption leaves at most an unused page, which is deleted
-// when its segments expire. Nothing is folded below storage.LevelFolding, while tiering is paused,
-// or while the clock is untrusted.
+// when its segments expire. Nothing is folded while tiering is paused, or while the clock is
+// untrusted.
 //
 // Run owns the goroutine. No state needs to survive a crash.
 package fold
@@ -104,7 +104,7 @@ func (s *Service) newPlanner(t *metadata.Topic) planner {
 // FoldTopic folds the entries of t that are due. It skips those that have changed since t was read.
 // A failure affects only the entries concerned; the first is returned.
 func (s *Service) FoldTopic(ctx context.Context, t *metadata.Topic) (first error) {
-	if s.topics.CachedState().Level < storage.LevelFolding || s.topics.ClockFault() != "" {
+	if s.topics.ClockFault() != "" {
 		return nil
 	}
 	p := s.newPlanner(t)

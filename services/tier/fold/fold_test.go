@@ -52,37 +52,18 @@ func put(w *World, key string, content []byte) {
 	}
 }
 
-// The default policy keeps all local copies below the feature level, and then only the newest.
-func TestNothingIsFoldedOrEvictedBelowTheLevel(t *testing.T) {
-	inv.Covers(t, "INV-M10")
+func TestDefaultPolicyKeepsOnlyTheNewestSmallSegmentsLocal(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelFolding - 1
-		evicted := w.CreateTopic("evicted", 1)
-		for range 5 {
-			w.Seal(evicted, 0, 1, BrokerA)
+		w.Policy.LocalAge = tiering.Limit[time.Duration]{}
+		topic := w.CreateTopic("orders", 1)
+		for range 6 {
+			w.Seal(topic, 0, 1, BrokerA)
 		}
 		w.StartAll()
-		w.Await("uploaded", w.Tiered)
+		w.Await("folded", func() bool { return w.CountFolded(topic) == 4 })
 		Pass(3 * time.Minute)
-		w.Do(func() { w.Policy.LocalAge = tiering.Limit[time.Duration]{} })
-		kept := w.CreateTopic("kept", 1)
-		for range 6 {
-			w.Seal(kept, 0, 1, BrokerA)
-		}
-		Pass(5 * time.Minute)
-		local := func() (n int) {
-			_, n = w.Topic(kept.UID).CountReplicasOn(BrokerA)
-			return n
-		}
-		if pages := ListKeys(t, w.Store, page.Prefix(ClusterID)); len(pages) > 0 || local() != 6 ||
-			w.View().Level() >= storage.LevelFolding {
-			t.Fatalf("%d pages, %d local copies, metadata at level %d", len(pages), local(), w.View().Level())
-		}
-		w.Do(func() { w.Root.Level = storage.LevelFolding })
-		w.Await("folded", func() bool { return w.CountFolded(evicted) == 4 && w.CountFolded(kept) == 4 })
-		Pass(3 * time.Minute)
-		if local() != 2 {
-			t.Errorf("%d local copies, want the newest two", local())
+		if _, n := w.Topic(topic.UID).CountReplicasOn(BrokerA); n != 2 {
+			t.Errorf("%d local copies, want the newest two", n)
 		}
 	})
 }

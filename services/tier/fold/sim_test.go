@@ -204,7 +204,13 @@ func (s *foldSim) trim() {
 	if len(segs) == 0 {
 		return
 	}
-	before := segs[s.rng.IntN(len(segs))/3].SealTime
+	// Each range keeps the segments that were sealed at or after a random time.
+	before, offsets := segs[s.rng.IntN(len(segs))/3].SealTime, map[storage.RangeID]storage.Offset{}
+	for _, seg := range segs {
+		if seg.SealTime < before {
+			offsets[seg.ID.Range] = max(offsets[seg.ID.Range], seg.End.Next())
+		}
+	}
 	var results []string
 	s.both(func(w *World) {
 		// A fresh broker has no backoff left from the faults.
@@ -212,7 +218,7 @@ func (s *foldSim) trim() {
 		b.Start()
 		defer b.Kill()
 		got, err := b.Service.Retention.ExpireBefore(s.t.Context(), w.Topic(s.topic.UID),
-			retention.Bound{Time: before}, false)
+			retention.Bound{Offsets: offsets}, false)
 		results = append(results, fmt.Sprint(got, err))
 	})
 	if results[0] != results[1] {
@@ -398,7 +404,6 @@ func (s *foldSim) compareRestores() {
 			s.t.Fatal(err)
 		}
 		n := w.WithSource()
-		n.Root.Level = storage.LevelFolding
 		b := n.Brokers[BrokerA]
 		b.Start()
 		defer b.Kill()

@@ -109,7 +109,8 @@ func (w *world) injectFault(random *rand.Rand) {
 		lose := random.IntN(3) == 0
 		w.Do(func() {
 			w.LoseResponse = func(c metadata.Command) bool {
-				return lose && metadata.LevelOf(c) == storage.LevelKeyRuns
+				_, setsRuns := c.(*metadata.SetKeyRuns)
+				return lose && setsRuns
 			}
 		})
 	case fault == 7:

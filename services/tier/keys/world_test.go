@@ -45,7 +45,6 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 			World: tiertest.NewFoldingWorld(t), disks: map[storage.BrokerID]*memfs.FS{},
 			stops: map[storage.BrokerID]func(){},
 		}
-		w.Root.Level = storage.CurrentLevel
 		w.RecordKey = func(o storage.Offset) []byte { return fmt.Append(nil, o*o%211) }
 		w.setIndex(true)
 		w.topic = w.CreateTopic("orders", 1)

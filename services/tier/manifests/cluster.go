@@ -211,7 +211,7 @@ func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
-	if err := s.putCluster(ctx, b, st); err != nil || st.Level < storage.LevelSchemas {
+	if err := s.putCluster(ctx, b, st); err != nil {
 		return err
 	}
 	t, err := s.deps.ControlPlane.ReadSchemas(ctx)

@@ -180,10 +180,8 @@ func (s *Service) putGroups(
 		if err == nil && len(groups) > 0 && !b.ManifestRanges.HasRoles(groups[0].Topic) {
 			err = s.updateManifest(ctx, b, t)
 		}
-		if len(out) > 0 && s.topics.CachedState().Level >= storage.LevelWatermarks {
-			for i := range out { // a copy of the bucket can receive the manifest later
-				out[i].Transactional = groups[0].Topic.Transactions.Has(topicconfig.Input)
-			}
+		for i := range out { // a copy of the bucket can receive the manifest later
+			out[i].Transactional = groups[0].Topic.Transactions.Has(topicconfig.Input)
 		}
 		return out, err
 	}
@@ -244,10 +242,6 @@ func (s *Service) readGroupPositions(
 			at.Generation = uint64(s.deps.ControlPlane.CachedKafkaGroup(g.Name).Generation)
 		}
 		out = append(out, at)
-	}
-	if level := s.topics.CachedState().Level; level < storage.LevelGroupChunks && manifest.NeedsChunks(out) {
-		tooLow := &controlplane.LevelError{Needs: storage.LevelGroupChunks, Cluster: level}
-		return nil, nil, fmt.Errorf("back up %d consumer groups of topic %s: %w", len(out), t.Name, tooLow)
 	}
 	return groups, out, nil
 }

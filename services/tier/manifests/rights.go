@@ -202,14 +202,6 @@ func (r Rights) has(digest uint64) bool {
 	return found
 }
 
-// Level returns the feature level that the result of Restrict needs because of r, or 0.
-func (r Rights) Level() storage.Level {
-	if len(r.denied) > 0 {
-		return storage.LevelDenyACLs
-	}
-	return 0
-}
-
 // DiffersOnlyInTokens reports whether r has revoked tokens since an older state, and has the same
 // rights otherwise.
 func (r Rights) DiffersOnlyInTokens(old *access.State) bool {

@@ -20,9 +20,6 @@ const registryTimeout = 2 * time.Second
 // segment was sealed (INV-Y2). While the registry's shard is unavailable, it takes those that this
 // broker knows: the uploads of all other shards must not stop with it.
 func (s *Service) ensureSchemas(ctx context.Context, b *buckets.Bucket) error {
-	if s.topics.CachedState().Level < storage.LevelSchemas {
-		return nil
-	}
 	callCtx, cancel := context.WithTimeout(ctx, registryTimeout)
 	defer cancel()
 	t, err := s.deps.ControlPlane.ReadSchemas(callCtx)

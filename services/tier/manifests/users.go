@@ -25,7 +25,7 @@ type usersState struct {
 
 // findUsersBucket returns the bucket that gets the users, or "" if they are not backed up.
 func (s *Service) findUsersBucket(st *root.State) string {
-	if st.Level < storage.LevelSealedUsers || st.Access.Version() == 0 {
+	if st.Access.Version() == 0 {
 		return ""
 	}
 	return cmp.Or(s.topics.Bucket, st.Policy.TieringBucket)
@@ -196,7 +196,7 @@ func (s *Service) ExplainUnsealed() string {
 const usersCheckTimeout = 2 * time.Second
 
 // CheckUsers reads and authenticates the backup of the users. It returns nil if the cluster has no
-// users, no bucket, or a feature level without such a backup.
+// users or no bucket.
 func (s *Service) CheckUsers(ctx context.Context) *UsersBackup {
 	st := s.topics.CachedState()
 	if s.findUsersBucket(st) == "" || st.Access.IsEmpty() {

@@ -126,8 +126,8 @@ func (s *Service) recordAdoption(ctx context.Context, t *metadata.Topic) error {
 }
 
 // markForAdoption lets the job adopt a topic that is about to be imported with these ranges.
-func markForAdoption(t *metadata.Topic, ranges []*metadata.Range, level storage.Level) {
-	t.Adopts = level >= storage.LevelAdoptionJob && slices.ContainsFunc(ranges, func(r *metadata.Range) bool {
+func markForAdoption(t *metadata.Topic, ranges []*metadata.Range) {
+	t.Adopts = slices.ContainsFunc(ranges, func(r *metadata.Range) bool {
 		return slices.ContainsFunc(r.Sealed, (*metadata.Segment).IsForeign)
 	})
 }

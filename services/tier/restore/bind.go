@@ -1,7 +1,6 @@
 package restore
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -9,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -21,8 +19,8 @@ import (
 )
 
 // bindTopic completes a topic's plan for the policies of st. Errors: storage.ErrConflict (the
-// policy names one of the source's buckets), *controlplane.LevelError.
-func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *Restorable) (err error) {
+// policy names one of the source's buckets).
+func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *Restorable) error {
 	m := r.Plan.State
 	p, _ := st.NamedPolicy(m.Policy)
 	if p.TieringBucket != "" && m.Cluster != s.buckets.Cluster && !s.topics.IsOwnBucket(p.TieringBucket) &&
@@ -31,12 +29,8 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 		return fmt.Errorf("%s: %w", explainSourceBucket(p.Name, p.TieringBucket), storage.ErrConflict)
 	}
 	source, known := src.keepingOf(metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}, s.topics.Now())
-	if m.Hold, err = continueHold(st, source); err != nil {
-		return err
-	}
-	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m, source, known); err != nil {
-		return err
-	}
+	m.Hold = continueHold(source)
+	m.Overrides, r.Notice = src.keepAsInSource(st, m, source, known)
 	t := &metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	m.Hold.Inherited = continueInheritedHold(st, t, source)
 	r.Kept = describeKept(st, t, r.Plan.Bytes) +
@@ -45,16 +39,11 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 }
 
 // continueHold returns the hold with which a restored topic keeps what is still held in the source.
-// It returns a *controlplane.LevelError if the cluster cannot store it.
-func continueHold(st *root.State, k root.Keeping) (retainrules.Hold, error) {
-	switch {
-	case k.HoldEnd == 0:
-		return retainrules.Hold{}, nil
-	case st.Level < storage.LevelHolds:
-		return retainrules.Hold{}, fmt.Errorf("its deletion is held in the source: %w",
-			&controlplane.LevelError{Needs: storage.LevelHolds, Cluster: st.Level})
+func continueHold(k root.Keeping) retainrules.Hold {
+	if k.HoldEnd == 0 {
+		return retainrules.Hold{}
 	}
-	return retainrules.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
+	return retainrules.Hold{Rules: k.Enforced, End: k.HoldEnd}
 }
 
 // continueInheritedHold returns the hold with which a restored topic keeps the retention that
@@ -85,21 +74,17 @@ func explainSourceBucket(policy, url string) string {
 
 // keepAsInSource returns the overrides with which a topic keeps under the policies of st what it
 // kept in the source (INV-F2), and a notice if they are new or the topic keeps something else. The
-// topic keeps more only where a policy that the operator has set in this cluster says so. It
-// returns a *controlplane.LevelError if the cluster cannot store overrides that are necessary.
+// topic keeps more only where a policy that the operator has set in this cluster says so.
 func (src sourcePolicies) keepAsInSource(
 	st *root.State, m *manifest.Topic, kept root.Keeping, known bool,
-) (_ override.Set, notice string, _ error) {
+) (_ override.Set, notice string) {
 	t := metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	if _, resolved := st.PolicyOf(&t); !resolved {
-		return t.Overrides, "", nil // nothing is deleted until the operator creates the policy
+		return t.Overrides, "" // nothing is deleted until the operator creates the policy
 	}
-	intended := st
-	if st.Level >= storage.LevelPartitions {
-		// A default that was skipped only because of other topics is not the operator's.
-		unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
-		intended = unused.state
-	}
+	// A default that was skipped only because of other topics is not the operator's.
+	unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
+	intended := unused.state
 	source, held := kept.Configured, t
 	held.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
 	held.Hold.Inherited = continueInheritedHold(st, &held, kept)
@@ -109,12 +94,6 @@ func (src sourcePolicies) keepAsInSource(
 	t.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
 	var notices []string
 	if t.Overrides != m.Overrides {
-		if st.Level < storage.LevelPartitions {
-			return m.Overrides, "", fmt.Errorf("under policy %s of this cluster it would keep only %v: "+
-				"change the policy, or let the restore override it: %w", cmp.Or(t.Policy, root.DefaultPolicy),
-				rulesOf(st, &metadata.Topic{Policy: m.Policy}),
-				&controlplane.LevelError{Needs: storage.LevelPartitions, Cluster: st.Level})
-		}
 		why := "to keep what it kept in the source"
 		if !known {
 			why = "because the bucket does not say what it kept in the source"
@@ -124,7 +103,7 @@ func (src sourcePolicies) keepAsInSource(
 	if local := rulesOf(st, &t); known && local != source {
 		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, local))
 	}
-	return t.Overrides, strings.Join(notices, "; "), nil
+	return t.Overrides, strings.Join(notices, "; ")
 }
 
 func rulesOf(st *root.State, t *metadata.Topic) retainrules.Rules {

@@ -1,7 +1,6 @@
 package restore
 
 import (
-	"errors"
 	"math/rand/v2"
 	"strings"
 	"testing"
@@ -10,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/partition"
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -46,12 +44,12 @@ func randomTopic(rng *rand.Rand) *manifest.Topic {
 	return m
 }
 
-func stateWith(level storage.Level, policies map[string]root.Settings) *root.State {
+func stateWith(policies map[string]root.Settings) *root.State {
 	var updates []*root.UpdatePolicy
 	for name, settings := range policies {
 		updates = append(updates, &root.UpdatePolicy{Name: name, Change: settings})
 	}
-	st := &root.State{Cluster: storage.ClusterID{1}, Level: level, PolicyVersion: 1}
+	st := &root.State{Cluster: storage.ClusterID{1}, Level: storage.FloorLevel, PolicyVersion: 1}
 	return st.WithUpdates(updates)
 }
 
@@ -78,7 +76,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		if !isBackedUp || rng.IntN(5) > 0 { // otherwise it was deleted
 			sourceSettings["events"] = randomSettings(rng)
 		}
-		source := stateWith(storage.CurrentLevel, sourceSettings)
+		source := stateWith(sourceSettings)
 		if isBackedUp {
 			src = backUp(source)
 		}
@@ -87,7 +85,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		if !isNew {
 			policies[pick(rng, root.DefaultPolicy, "events")] = randomSettings(rng)
 		}
-		before := target{state: stateWith(pick(rng, storage.CurrentLevel, storage.CurrentLevel, 13), policies)}
+		before := target{state: stateWith(policies)}
 		for range rng.IntN(3) {
 			before.topics = append(before.topics, &metadata.Topic{Policy: pick(rng, "", "", "events")})
 		}
@@ -104,18 +102,12 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		restored := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
 		was := rulesOf(source, restored)
 		kept, known := src.keepingOf(*restored, 0)
-		var err error
-		if restored.Overrides, _, err = src.keepAsInSource(after.state, m, kept, known); err != nil {
-			if low, ok := errors.AsType[*controlplane.LevelError](err); !ok || low.Cluster >= storage.LevelPartitions {
-				t.Fatalf("seed %d: %v", seed, err)
-			}
-			continue
-		}
+		restored.Overrides, _ = src.keepAsInSource(after.state, m, kept, known)
 		now := rulesOf(after.state, restored)
 		// An override rounds a limit up.
 		same := now.Compaction == was.Compaction && now.Age.On == was.Age.On && now.Bytes.On == was.Bytes.On &&
 			now.Age.Value-was.Age.Value < time.Millisecond && now.Bytes.Value-was.Bytes.Value < 3
-		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= storage.LevelPartitions
+		exact := isNew && isBackedUp && len(did.Failed) == 0
 		if now.KeepsLessThan(was) || (exact && !same) {
 			t.Fatalf("seed %d: the topic kept %+v, and keeps %+v with %+v", seed, was, now, restored.Overrides)
 		}
@@ -123,8 +115,8 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 }
 
 func TestSegmentLimitsOfANewClusterAreNoModification(t *testing.T) {
-	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {KeyIndex: new(true)}}))
-	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+	src := backUp(stateWith(map[string]root.Settings{root.DefaultPolicy: {KeyIndex: new(true)}}))
+	here := target{state: stateWith(map[string]root.Settings{
 		root.DefaultPolicy: {SegmentMaxAge: new(time.Minute)},
 	})}
 	here, did := here.withPolicies(src, src.all)
@@ -135,8 +127,8 @@ func TestSegmentLimitsOfANewClusterAreNoModification(t *testing.T) {
 
 func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 	inv.Covers(t, "INV-F2")
-	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{"table": {Compaction: new(true)}}))
-	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+	src := backUp(stateWith(map[string]root.Settings{"table": {Compaction: new(true)}}))
+	here := target{state: stateWith(map[string]root.Settings{
 		root.DefaultPolicy: {TombstoneRetention: new(tiering.Max(time.Minute))},
 	})}
 	here, did := here.withPolicies(src, src.all)
@@ -147,10 +139,10 @@ func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 
 func TestRestoredPolicyKeepsTheMarkersThatItsSourceKept(t *testing.T) {
 	inv.Covers(t, "INV-F2")
-	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{
+	src := backUp(stateWith(map[string]root.Settings{
 		root.DefaultPolicy: {TombstoneRetention: &tiering.Limit[time.Duration]{}}, "events": {},
 	}))
-	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+	here := target{state: stateWith(map[string]root.Settings{
 		root.DefaultPolicy: {KeyIndex: new(true)},
 	})}
 	here, did := here.withPolicies(src, src.all)
@@ -160,14 +152,14 @@ func TestRestoredPolicyKeepsTheMarkersThatItsSourceKept(t *testing.T) {
 }
 
 func TestPoliciesWithAnOutgrownMinimumAreRestored(t *testing.T) {
-	grown := stateWith(storage.CurrentLevel, map[string]root.Settings{
+	grown := stateWith(map[string]root.Settings{
 		root.DefaultPolicy: {MinReplicas: new(1), KeyIndex: new(true)},
 		"outgrown":         {MinReplicas: new(1)},
 		"quorum":           {MinReplicas: new(2)},
 	})
 	grown.RaiseBuiltInFactor(3)
 	src := backUp(grown)
-	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {}})}
+	here := target{state: stateWith(map[string]root.Settings{root.DefaultPolicy: {}})}
 	here, did := here.withPolicies(src, src.all)
 	quorum, _ := here.state.NamedPolicy("quorum")
 	if len(did.Created) != 3 || quorum.MinReplicas != 2 {
@@ -176,7 +168,7 @@ func TestPoliciesWithAnOutgrownMinimumAreRestored(t *testing.T) {
 }
 
 func TestPlanShowsCompaction(t *testing.T) {
-	st := stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {Compaction: new(true)}})
+	st := stateWith(map[string]root.Settings{root.DefaultPolicy: {Compaction: new(true)}})
 	if got := describeKept(st, &metadata.Topic{}, 0); got != "forever, compacted to the last record of each key" {
 		t.Errorf("got %q, want a topic that is kept forever and compacted", got)
 	}
@@ -187,19 +179,15 @@ func TestRestoredTopicKeepsARetentionThatAwaitsConfirmation(t *testing.T) {
 	hour := new(tiering.Max(time.Hour))
 	inherits := map[string]root.Settings{root.DefaultPolicy: {RetentionMaxAge: hour}, "table": {Compaction: new(true)}}
 	chooses := map[string]root.Settings{root.DefaultPolicy: {}, "table": {Compaction: new(true), RetentionMaxAge: hour}}
-	src := backUp(stateWith(storage.CurrentLevel, inherits))
+	src := backUp(stateWith(inherits))
 	for name, st := range map[string]*root.State{
-		"the same policies":      stateWith(storage.CurrentLevel, inherits),
-		"a retention of its own": stateWith(storage.CurrentLevel, chooses),
-		"a lower level":          stateWith(storage.LevelInheritedHolds-1, inherits),
+		"the same policies":      stateWith(inherits),
+		"a retention of its own": stateWith(chooses),
 	} {
 		m := &manifest.Topic{Policy: "table"}
 		m.Hold.Inherited.Former[retainrules.ByAge] = retainrules.Unlimited
 		kept, known := src.keepingOf(metadata.Topic{Settings: m.Settings}, 0)
-		overrides, _, err := src.keepAsInSource(st, m, kept, known)
-		if err != nil {
-			t.Fatal(err)
-		}
+		overrides, _ := src.keepAsInSource(st, m, kept, known)
 		restored := &metadata.Topic{Policy: m.Policy, Overrides: overrides}
 		restored.Hold.Inherited = continueInheritedHold(st, restored, kept)
 		if got := st.KeepingOf(restored, 0).Enforced; got.Age.On {

@@ -2,6 +2,7 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 
@@ -23,7 +24,7 @@ func (s *Service) findSchemaConflicts(
 		local = current
 		return current, nil
 	})
-	if err != nil && !leavesSchemasOut(err) {
+	if err != nil && !errors.Is(err, storage.ErrTooLarge) {
 		return out, err
 	}
 	if local.Version() == 0 || want.IgnoreSchemaConflicts {

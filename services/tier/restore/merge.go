@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/internal/core/group"
-	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -84,13 +83,11 @@ type merger struct {
 // and changes nothing. Errors: those of the disk, and storage.ErrCorrupt if a
 // broker could not load the result.
 func (s *Survey) Merge(on Survivor) (*Merged, error) {
-	m := &merger{Survey: s, Survivor: on, level: max(s.survivor.Root.Level, s.rights.Level())}
+	// The buckets can be newer than the survivor, and hold anything that the floor allows.
+	m := &merger{Survey: s, Survivor: on, level: max(s.survivor.Root.Level, storage.FloorLevel)}
 	m.out.Notes = slices.Clone(s.notes)
 	if s.cluster != nil {
 		m.level = max(m.level, s.cluster.Level)
-	}
-	for _, saved := range s.schemas {
-		m.level = max(m.level, registry.LevelOf(saved.ToProto()))
 	}
 	for _, b := range s.buckets {
 		if b.err == nil {

@@ -72,7 +72,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		}
 	}
 	if added.New { // no manifest says whether its adoption was declined
-		markForAdoption(t, ranges, m.level)
+		markForAdoption(t, ranges)
 	}
 	t = t.WithRecoveredRanges(ranges, m.Now)
 	if err := manifests.FromTopic(state.Cluster, t).Check(); err != nil {

@@ -343,9 +343,6 @@ func (src sourcePolicies) updateFor(
 		return u, false, err
 	}
 	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
-	if st.Level < storage.LevelImpliedRetention { // the limits stay off, as if they had been named
-		u.Implied = root.Implied{}
-	}
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
 	// Erase markers also have one if nothing is set.
 	sourcePolicy, _ := src.state.NamedPolicy(p.Name)

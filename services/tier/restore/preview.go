@@ -183,8 +183,6 @@ type Summary struct {
 	Policies []string // by name
 	Omitted  []Omitted
 	Notices  []string
-	// Adopts means that this cluster adopts restored topics in the background.
-	Adopts bool
 	// HasWatermarks is set if the source's feature level has them.
 	HasWatermarks bool
 	// Missing names the topics that had records, but have no manifest. Limit is the latest
@@ -207,7 +205,6 @@ type Omitted struct {
 func (s *Service) Summarize(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options, whole bool,
 ) (out Summary, err error) {
-	out.Adopts = s.topics.CachedState().Level >= storage.LevelAdoptionJob
 	src, err := s.readPolicies(ctx, url, cluster)
 	for _, p := range src.all {
 		out.Policies = append(out.Policies, p.Name)

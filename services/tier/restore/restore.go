@@ -52,7 +52,6 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
-	"github.com/malachilog/malachi/tiering/policy/retainrules"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 	"github.com/malachilog/malachi/tiering/watermark"
 )
@@ -290,8 +289,7 @@ func (s *Service) planTopic(
 		m.Transactions |= topicconfig.Roles(want.history.newest.Find(m.UID).Transactions) &
 			(topicconfig.Input | topicconfig.Output)
 	}
-	needs := max(levelOfTopic(m), want.history.findLevel())
-	if level := s.topics.CachedState().Level; level < needs {
+	if needs, level := m.Level(), s.topics.CachedState().Level; level < needs {
 		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
 	}
@@ -338,10 +336,6 @@ func (s *Service) planGathered(
 		return out, err
 	}
 	m.Transactions |= findRoles(in)
-	if level := s.topics.CachedState().Level; m.Transactions != 0 && level < storage.LevelTransactions {
-		out.Why = (&controlplane.LevelError{Needs: storage.LevelTransactions, Cluster: level}).Error()
-		return out, nil
-	}
 	if out.Plan, err = Plan(in); err != nil {
 		out.Why = err.Error()
 		return out, nil
@@ -358,14 +352,6 @@ func (s *Service) planGathered(
 	hasOriginal := want.history.isCopy && !errors.Is(err, storage.ErrTopicNotFound)
 	err = want.history.compareTopic(ctx, in, &out, want, hasOriginal)
 	return out, err
-}
-
-// levelOfTopic returns the feature level that a topic needs here. It gets a new hold, which has its
-// own check.
-func levelOfTopic(m *manifest.Topic) storage.Level {
-	restored := *m
-	restored.Hold = retainrules.Hold{}
-	return restored.Level()
 }
 
 // readGroups reads a topic's consumer group backup. An unreadable backup only adds a note.
@@ -558,7 +544,7 @@ func (s *Service) Topic(
 	t, ranges := toMetadata(r.Plan)
 	t.RestoreTime = s.topics.Now()
 	if want.As != "" || !want.WithoutAdoption {
-		markForAdoption(t, ranges, s.topics.CachedState().Level)
+		markForAdoption(t, ranges)
 	}
 	if err := s.checkNotErasing(ctx, uid, t); err != nil {
 		return r, err

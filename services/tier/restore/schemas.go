@@ -9,7 +9,6 @@ import (
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/registry"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -71,7 +70,7 @@ func (s *Service) restoreSchemas(
 	})
 	notices = slices.Concat(src.notes, describeLeftOut(merged))
 	switch {
-	case leavesSchemasOut(err):
+	case errors.Is(err, storage.ErrTooLarge):
 		return append(
 			notices,
 			"the source's schemas are left out, and a later restore adds them: "+storage.Text(err),
@@ -87,11 +86,6 @@ func (s *Service) restoreSchemas(
 	return notices, err
 }
 
-// leavesSchemasOut reports whether a restore continues without the schemas after an error.
-func leavesSchemasOut(err error) bool {
-	return errors.As(err, new(*controlplane.LevelError)) || errors.Is(err, storage.ErrTooLarge)
-}
-
 // lacksSchemas reports whether restoreSchemas has anything to add, even if it cannot do so now.
 func (s *Service) lacksSchemas(ctx context.Context, url string, cluster storage.ClusterID) (lacks bool, _ error) {
 	src, err := s.readSchemas(ctx, url, cluster)
@@ -103,7 +97,7 @@ func (s *Service) lacksSchemas(ctx context.Context, url string, cluster storage.
 		lacks = next != local
 		return local, err
 	})
-	if leavesSchemasOut(err) {
+	if errors.Is(err, storage.ErrTooLarge) {
 		return true, nil
 	}
 	return lacks, err

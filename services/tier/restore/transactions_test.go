@@ -53,15 +53,12 @@ func TestPlanFindsTheOldestLastUpload(t *testing.T) {
 	}
 }
 
-func TestTransactedTopicNeedsItsLevelAndNamesGroupsOnlyAsInput(t *testing.T) {
+func TestTransactedTopicNamesGroupsOnlyAsInput(t *testing.T) {
 	for roles, want := range map[topicconfig.Roles]string{topicconfig.Output: "[]", topicconfig.Input: "[billing]"} {
 		in := input(topic(active(rangeID(0, 0), storage.Slice{})))
 		in.Manifest.Transactions, in.Groups = roles, []manifest.GroupPosition{{Name: "billing"}}
 		if got := plan(t, in).Transacted(); got.Roles != roles || fmt.Sprint(got.Groups) != want {
 			t.Errorf("roles %d: %+v", roles, got)
-		}
-		if got := levelOfTopic(in.Manifest); got != storage.LevelTransactions {
-			t.Errorf("roles %d need level %d", roles, got)
 		}
 	}
 }
@@ -77,7 +74,7 @@ func TestRecoveryListsTransactionsAndMergesStaging(t *testing.T) {
 	put := func(id string, state transaction.State) metadata.Command {
 		return &metadata.PutTransaction{Record: transaction.Record{ID: id, Stamp: 1, Native: true, State: state}}
 	}
-	shard := shardAfter(t, &metadata.AdoptLevel{Level: storage.LevelTransactions},
+	shard := shardAfter(t, &metadata.AdoptLevel{Level: storage.CurrentLevel},
 		create(staging, transaction.StagingTopic, transaction.KafkaPartitions+transaction.NativePartitions, 0),
 		create(orders, "orders", 1, topicconfig.Input), create(storage.TopicUID{4}, "plain", 0, 0),
 		&metadata.ChangeGroups{Changes: []metadata.GroupChange{{
@@ -86,7 +83,7 @@ func TestRecoveryListsTransactionsAndMergesStaging(t *testing.T) {
 		}}},
 		put("idle", transaction.Idle), put("open", transaction.Open), put("committing", transaction.Committing))
 	survivor := recovery.Metadata{
-		Root:   stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {}}),
+		Root:   stateWith(map[string]root.Settings{root.DefaultPolicy: {}}),
 		Vnodes: map[uint32]*metadata.View{0: shard.View()},
 	}
 	m := &merger{

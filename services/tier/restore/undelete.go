@@ -142,10 +142,9 @@ type Undeleted struct {
 }
 
 // Undelete restores the deleted topic with a name and a UID. A zero UID selects the name's last
-// deletion. Of want, it uses As, Allow and OnOpen. Below storage.LevelAdoptionJob, the caller
-// should then call Adopt. A repeated call sets AlreadyRestored. Errors: storage.ErrTopicNotFound,
-// ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable (also if the topic is still
-// draining), ErrOutcomeUnknown.
+// deletion. Of want, it uses As, Allow and OnOpen. A repeated call sets AlreadyRestored. Errors:
+// storage.ErrTopicNotFound, ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable (also if
+// the topic is still draining), ErrOutcomeUnknown.
 func (u *Undeleter) Undelete(
 	ctx context.Context, name string, uid storage.TopicUID, want Options,
 ) (out Undeleted, _ error) {
@@ -480,7 +479,8 @@ func readDeletedState(
 	ctx context.Context, b objectstore.Bucket, final manifest.Ref, saved metadata.Saved,
 ) (*manifest.Topic, error) {
 	m, err := manifest.ReadTopic(ctx, b, final)
-	if !errors.Is(err, objectstore.ErrNotFound) || saved == metadata.SavedUnknown { // see storage.LevelSavedDeletions
+	// With SavedUnknown, an earlier tombstone manifest can have been made from an outdated state.
+	if !errors.Is(err, objectstore.ErrNotFound) || saved == metadata.SavedUnknown {
 		return m, err
 	}
 	versions, err := manifest.Versions(ctx, b, final)
@@ -523,7 +523,7 @@ func (u *Undeleter) selectFinalState(d metadata.Deletion, found []remnants) (*ma
 func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, out *Undeleted) (err error) {
 	t, ranges := toMetadata(out.Plan)
 	t.RestoreTime = u.topics.Now()
-	markForAdoption(t, ranges, u.topics.CachedState().Level)
+	markForAdoption(t, ranges)
 	out.Kept = describeKeptAndHeld(u.topics.CachedState(), t, out.Plan.Bytes, t.RestoreTime)
 	if t.Nonce, err = u.deps.ControlPlane.NewNonce(); err != nil {
 		return err

@@ -37,7 +37,7 @@ func (s *Service) explainKept(
 	ctx context.Context, holder *metadata.Topic, source storage.TopicUID, partitions int,
 ) (why string, _ error) {
 	why = "this cluster has another topic named " + holder.Name
-	if holder.UID == source || s.topics.CachedState().Level < storage.LevelReplacedTopics {
+	if holder.UID == source {
 		return why, nil
 	}
 	if isUnused, err := s.isUnused(ctx, holder); !isUnused {
@@ -136,8 +136,7 @@ func (s *Service) readTargetFor(
 	ctx context.Context, url string, cluster storage.ClusterID, src sourcePolicies,
 ) (target, error) {
 	local, err := s.readTarget(ctx)
-	if err != nil || local.state.Level < storage.LevelReplacedTopics ||
-		src.skippedDefault(local.state) == (root.Settings{}) {
+	if err != nil || src.skippedDefault(local.state) == (root.Settings{}) {
 		return local, err
 	}
 	h, err := s.readHistory(ctx, url, cluster, Options{})

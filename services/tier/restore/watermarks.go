@@ -62,9 +62,6 @@ type history struct {
 	chosen *watermark.Watermark
 	// rewindTo is the watermark of Options.RewindTime, or nil.
 	rewindTo *watermark.Watermark
-	// level is the feature level that the source's objects need. It is only exact if this cluster
-	// has a lower one.
-	level storage.Level
 	// isCopy means that this cluster copies one of its own topics.
 	isCopy bool
 }
@@ -79,19 +76,6 @@ func (s *Service) readHistory(
 	if h.refs, err = manifest.ListWatermarks(ctx, h.bucket, cluster, listedWatermarks); err != nil {
 		return nil, err
 	}
-	if len(h.refs) > 0 {
-		h.level = storage.LevelWatermarks
-	}
-	if s.topics.CachedState().Level < storage.LevelVerbatimBatches {
-		// Watermarks do not show a later level, and the source may have been lost before the first.
-		source, err := s.readPolicies(ctx, url, cluster)
-		if err != nil && !isUnusable(err) {
-			return nil, err
-		}
-		if err == nil && source.state.Level >= storage.LevelWatermarks {
-			h.level = min(source.state.Level, storage.LevelVerbatimBatches)
-		}
-	}
 	acceptAny := func(*watermark.Watermark) bool { return true }
 	h.newest, err = h.findNewest(ctx, storage.Never, acceptAny)
 	if err == nil && want.CompleteTime != nil {
@@ -102,16 +86,6 @@ func (s *Service) readHistory(
 		h.rewindTo, err = h.findNewest(ctx, *want.RewindTime, acceptAny)
 	}
 	return h, err
-}
-
-// findLevel returns the feature level that the source's objects need. A cluster that writes
-// watermarks also writes segments and batches that older versions cannot read, and no
-// manifest says which topics have them. h may be nil.
-func (h *history) findLevel() storage.Level {
-	if h == nil {
-		return 0
-	}
-	return h.level
 }
 
 func isUnusable(err error) bool {

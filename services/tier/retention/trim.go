@@ -29,13 +29,11 @@ func (e *Expired) add(more Expired) {
 	e.Hidden += more.Hidden
 }
 
-// Bound selects the segments that were sealed before Time or, if Offsets is not nil, those that are
-// entirely below the offset of their range.
+// Bound selects the records that a trim deletes.
 type Bound struct {
-	Time    storage.Time
+	// Offsets has the first offset that stays in each range. The records below it must all be
+	// committed. Those that share a segment with later records are hidden.
 	Offsets map[storage.RangeID]storage.Offset
-	// IsExact also hides the remaining records below Offsets, which must all be committed.
-	IsExact bool
 	// SkipsPages leaves a folded entry that is selected in part to deleteHidden.
 	SkipsPages bool
 	// IsKafka means that a Kafka client has named the offsets, and expects them as the new starts.
@@ -44,11 +42,8 @@ type Bound struct {
 	Prepare func(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) error
 }
 
-// covers reports whether it selects a segment of r with this seal time and end.
-func (b Bound) covers(r *metadata.Range, sealed storage.Time, next storage.Offset) bool {
-	if b.Offsets == nil {
-		return sealed < b.Time
-	}
+// covers reports whether it selects all records of r below next.
+func (b Bound) covers(r *metadata.Range, next storage.Offset) bool {
 	return next <= max(b.Offsets[r.ID], r.FirstVisible())
 }
 
@@ -65,9 +60,8 @@ type rangeTrim struct {
 // maxConcurrentTrims limits the ranges that are trimmed at a time.
 const maxConcurrentTrims = 32
 
-// ExpireBefore deletes what a bound selects from the front of each range.
-// t must come from a linearizable read. If a page is unreadable, an exact trim hides its records,
-// any other trim deletes nothing, and a dry run fails.
+// ExpireBefore deletes what a bound selects from the front of each range. t must come from a
+// linearizable read. If a page is unreadable, its records are hidden, and a dry run fails.
 func (s *Service) ExpireBefore(
 	ctx context.Context, t *metadata.Topic, before Bound, dryRun bool,
 ) (total Expired, _ error) {
@@ -115,12 +109,8 @@ func (s *Service) planTrims(ctx context.Context, t *metadata.Topic, before Bound
 	plans, errs := make([]rangeTrim, len(ranges)), make([]error, len(ranges))
 	each.Run(len(ranges), maxConcurrentTrims, func(i int) {
 		r, plan := ranges[i], &plans[i]
-		if !before.IsExact {
-			*plan, errs[i] = planTrim(ctx, t, r, before, s.deps.ReadPage)
-			return
-		}
 		var err error
-		*plan, err = planTrim(ctx, t, r, before, s.deps.Fold.ReadPage)
+		*plan, err = s.planTrim(ctx, t, r, before)
 		if err != nil && dryRun { // a real trim continues, because deleteHidden retries the page
 			errs[i] = fmt.Errorf("the segments that a trim of topic %s would delete cannot be counted, because a "+
 				"page could not be read (%s): try again later, or trim without a preview (--yes): %w",
@@ -151,7 +141,7 @@ func groupByGeneration(t *metadata.Topic, plans []rangeTrim) (groups [][]rangeTr
 // deleteHidden deletes the sealed segments whose records a trim has all hidden, and returns when
 // the topic is due again. t can come from the cache, because no trim is ever undone.
 func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.Time {
-	next, hidden := storage.Never, Bound{Offsets: map[storage.RangeID]storage.Offset{}}
+	next, hidden := storage.Never, Bound{}
 	for _, r := range t.Ranges() {
 		if r.Trimmed == 0 {
 			continue
@@ -159,7 +149,7 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 		if s.topics.Paused() || s.topics.ClockFault() != "" {
 			return workqueue.Again
 		}
-		plan, err := planTrim(ctx, t, r, hidden, s.deps.Fold.ReadPage)
+		plan, err := s.planTrim(ctx, t, r, hidden)
 		// Producers can still retry, and the next segment loads their table from the last one.
 		last := r.LastWithData()
 		if last != nil && last.Base < plan.start && len(t.FindProducerTableUsers(r, nil)) > 0 {
@@ -227,18 +217,16 @@ func (s *Service) deleteSegments(ctx context.Context, t *metadata.Topic, plan ra
 }
 
 // planTrim selects whole segments. After an error, the plan ends before the unreadable page.
-func planTrim(
-	ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound, read pageReader,
-) (rangeTrim, error) {
+func (s *Service) planTrim(ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound) (rangeTrim, error) {
 	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.IsKafka || topics.FindLanes(t, r) != nil}
 	for _, seg := range r.Sealed {
 		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
 		}
-		if f := seg.Folded(); f == nil || before.SkipsPages || !before.covers(r, f.FirstSeal, seg.Base+1) {
+		if seg.Folded() == nil || before.SkipsPages || !before.covers(r, seg.Base+1) {
 			break
 		}
-		page, err := read(ctx, seg)
+		page, err := s.deps.Fold.ReadPage(ctx, seg)
 		if err != nil {
 			return plan, err
 		}
@@ -257,7 +245,7 @@ func (p *rangeTrim) take(r *metadata.Range, seg *metadata.Segment, before Bound)
 	if !seg.End.Holds(seg.Base) {
 		return true
 	}
-	if !before.covers(r, seg.SealTime, seg.End.Next()) {
+	if !before.covers(r, seg.End.Next()) {
 		return false
 	}
 	if p.keepsTable && r.State != metadata.RangeSealed && seg.End == r.SealedEnd && seg.HasOnlyControls() {

@@ -11,13 +11,14 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
+	"github.com/malachilog/malachi/services/tier/retention"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// The times fall at the start, in the middle and at the end of pages, and on a plain entry.
+// The bounds fall at the start, in the middle and at the end of pages, and on a plain entry.
 func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 	inv.Covers(t, "INV-T19")
 	synctest.Test(t, func(t *testing.T) {
@@ -34,14 +35,13 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			trim := tier.Trim{Topic: topic.Name, Before: kept.SealTime, DryRun: true}
+			bound := retention.Bound{Offsets: map[storage.RangeID]storage.Offset{id.Range: kept.Base}}
 			version := w.Topic(topic.UID).MetaVersion
-			planned, err := s.Trim(t.Context(), trim)
+			planned, err := s.Retention.ExpireBefore(t.Context(), w.Topic(topic.UID), bound, true)
 			if err != nil || w.Topic(topic.UID).MetaVersion != version {
 				t.Fatalf("the dry run before segment %d failed or changed the topic: %v", seq, err)
 			}
-			trim.DryRun = false
-			did, err := s.Trim(t.Context(), trim)
+			did, err := s.Retention.ExpireBefore(t.Context(), w.Topic(topic.UID), bound, false)
 			if err != nil || did != planned || did.Segments != seq-deleted || did.Offsets != uint64(kept.Base-start) {
 				t.Fatalf("before segment %d: planned %+v, deleted %+v: %v", seq, planned, did, err)
 			}
@@ -95,10 +95,13 @@ func TestTrimByKafkaOffsetSplitsAFoldedPage(t *testing.T) {
 				t.Fatal(err)
 			}
 			base, end := r.Partition.OffsetOf(seg.Base), r.Partition.OffsetOf(seg.End.Next())
-			for _, c := range []struct{ before, start int64 }{{end - 1, base}, {end, end}} {
+			// The segment stays until all its records are trimmed.
+			for _, c := range []struct{ before, stored int64 }{{end - 1, base}, {end, end}} {
 				_, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: c.before}})
-				if start := w.Topic(topic.UID).Partition(0).Start(); err != nil || start != c.start {
-					t.Fatalf("%+v: the partition starts at %d: %v", c, start, err)
+				now := w.Topic(topic.UID)
+				start, stored := now.Partition(0).Start(), r.Partition.OffsetOf(now.Range(r.ID).Start)
+				if err != nil || start != c.before || stored != c.stored {
+					t.Fatalf("%+v: the partition starts at %d, and its segments at %d: %v", c, start, stored, err)
 				}
 			}
 		}
@@ -126,7 +129,7 @@ func TestTrimByKafkaOffsetWritesEachManifestOnce(t *testing.T) {
 				t.Fatalf("got %v, want %v", err, want)
 			}
 		}
-		trim(0, nil)
+		trim(end-1, nil)
 		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(ClusterID)})
 		trim(end-1, nil)
 		trim(end, storage.ErrUnavailable)
@@ -139,7 +142,6 @@ func TestTrimByKafkaOffsetWritesEachManifestOnce(t *testing.T) {
 func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		const committed = 7 // in every open segment of a World
-		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, committed)...))
 		w.StartAll()
@@ -157,34 +159,8 @@ func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 	})
 }
 
-func TestTrimOfAllKeepsLaterSegmentsBelowTheLevelOfExactTrims(t *testing.T) {
-	Bubble(t, func(t *testing.T, w *World) {
-		const committed = 7 // in every open segment of a World
-		w.Root.Level = storage.LevelExactTrims - 1
-		topic := w.CreateTopic("orders", 1)
-		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, committed)...))
-		w.StartAll()
-		s := w.Brokers[BrokerB].Service
-		planned, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true, DryRun: true})
-		if err != nil || planned.Open != 1 || planned.Offsets != committed {
-			t.Errorf("planned %+v, want one open segment with %d offsets: %v", planned, committed, err)
-		}
-		time.AfterFunc(time.Second+time.Millisecond, func() { // between two polls of the trim
-			for range 2 { // the first record joins the open segment, and the second starts another
-				w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{}))
-			}
-		})
-		did, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true})
-		r := w.Topic(topic.UID).Ranges()[0]
-		if err != nil || did.Segments != 1 || r.Start != committed+1 || r.SealedEnd.Next() != committed+2 {
-			t.Errorf("deleted %+v, which leaves %+v, want only the first segment deleted: %v", did, r, err)
-		}
-	})
-}
-
 func TestDryRunOfATrimFailsIfAPageIsUnreadable(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
 		convert(w, topic, 1)
@@ -205,7 +181,6 @@ func TestDryRunOfATrimFailsIfAPageIsUnreadable(t *testing.T) {
 
 func TestTrimFreesOlderSegmentsOfARangeThatCannotBeSearched(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
 		last, s := topic.Ranges()[0].LastWithData(), w.Restart().Service
@@ -240,7 +215,6 @@ func TestHiddenSegmentIsDeletedWhenItsProducersHaveExpired(t *testing.T) {
 
 func TestKafkaTrimNeedsNoBucket(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
 		convert(w, topic, 1)
@@ -266,7 +240,6 @@ func TestKafkaTrimNeedsNoBucket(t *testing.T) {
 func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		const ranges = 64
-		w.Root.Level = storage.LevelExactTrims
 		w.Policy.Tiering = false
 		topic := w.CreateTopic("orders", ranges)
 		parent := w.Seal(topic, 0, 1, BrokerA).ID.Range
@@ -293,7 +266,6 @@ func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
 func TestTrimNeverEndsInTheOpenSegmentOfAnElasticRange(t *testing.T) {
 	inv.Covers(t, "INV-K2")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, 7)...))
 		w.StartAll()
@@ -313,7 +285,6 @@ func TestTrimNeverEndsInTheOpenSegmentOfAnElasticRange(t *testing.T) {
 
 func TestTrimOfAllFreesSpaceWithoutOnePrimary(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 2)
 		w.Unreachable = w.Seal(topic, 0, 3, BrokerA).ID.Range
 		w.Seal(topic, 1, 3, BrokerA)
@@ -328,7 +299,6 @@ func TestTrimOfAllFreesSpaceWithoutOnePrimary(t *testing.T) {
 
 func TestOnlyAHungBucketIsSkippedByLaterTrims(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.Seal(topic, 0, 3, BrokerB)
 		convert(w, topic, 1)

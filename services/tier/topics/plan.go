@@ -22,10 +22,8 @@ func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
 // Input returns the planner's input for a topic under policy p.
 func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
 	in := tiering.Input{Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: p, Ranges: Ranges(t, nil)}
-	if v.CachedState().Level >= storage.LevelFolding {
-		policy, _ := v.CachedState().PolicyOf(t)
-		in.KeepSmall, in.SegmentMaxAge = v.KeepSmall, policy.SegmentMaxAge
-	}
+	policy, _ := v.CachedState().PolicyOf(t)
+	in.KeepSmall, in.SegmentMaxAge = v.KeepSmall, policy.SegmentMaxAge
 	// With a floor, a partition can keep a value whose replacement has expired. Lookups detect that
 	// by the time of the move, so without one the topic's oldest records must expire first.
 	if own := t.Overrides.Bytes; own.Value > 0 && t.Partitions.Count > 1 && !t.HasUndatedMoves() {

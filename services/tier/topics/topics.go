@@ -44,7 +44,7 @@ type View struct {
 	Bucket string
 	// ProducerExpiry is how long a range's latest sealed segment stays local.
 	ProducerExpiry time.Duration
-	// KeepSmall is how many of a range's newest small segments stay local once folding is enabled.
+	// KeepSmall is how many of a range's newest small segments stay local.
 	KeepSmall int
 	// PolicyOf returns a topic's policy, without the broker's defaults.
 	PolicyOf func(*metadata.Topic) tiering.Policy

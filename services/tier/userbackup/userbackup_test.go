@@ -45,7 +45,7 @@ func newUsers(t testing.TB) Users {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return Users{Time: 1_800_000_000e9, Level: storage.LevelSealedUsers, Access: st}
+	return Users{Time: 1_800_000_000e9, Level: 23, Access: st}
 }
 
 // seal seals for keyOf(1) and keyOf(2).

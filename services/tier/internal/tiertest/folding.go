@@ -24,7 +24,6 @@ import (
 // into pages of four.
 func NewFoldingWorld(t testing.TB) *World {
 	w := NewWorld(t)
-	w.Root.Level = storage.LevelFolding
 	w.Fold = fold.Config{Segments: 2, PageEntries: 4, After: time.Second}
 	w.Policy.LocalAge = tiering.Max(time.Duration(0))
 	return w

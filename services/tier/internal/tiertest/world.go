@@ -137,7 +137,8 @@ func NewWorld(t testing.TB) *World {
 		T: t, Cluster: ClusterID, Store: memstore.New(memstore.Config{}), Machine: metadata.New(storage.CurrentLevel),
 		Coordinator: BrokerA, Brokers: map[storage.BrokerID]*Broker{}, Made: map[storage.SegmentID]segmenttest.Sealed{},
 		Root: root.State{
-			Cluster: ClusterID, Level: 1, PolicyVersion: 1, Policies: []root.NamedPolicy{{Name: root.DefaultPolicy}},
+			Cluster: ClusterID, Level: storage.CurrentLevel, PolicyVersion: 1,
+			Policies: []root.NamedPolicy{{Name: root.DefaultPolicy}},
 		},
 		Policy: tiering.Policy{Resolved: true, Tiering: true},
 		Hang:   func(_, _ string) {}, Grace: time.Hour,
