@@ -33,7 +33,7 @@ func TestOnlyStreamsQueueBehindOtherCatchUps(t *testing.T) {
 		began, req := time.Now(), &v1.SubscribeRequest{Topic: "t", Filter: filterKey("a")}
 		time.AfterFunc(time.Minute, release)
 		var waited time.Duration
-		err = l.s.stream(ctx, req, func(page *v1.FetchResponse) error {
+		err = l.s.stream(ctx, req, 0, func(page *v1.FetchResponse) error {
 			ticket.Sent(ctx, 0)
 			if joinValues(page) == "" {
 				return nil

@@ -25,7 +25,9 @@ const eventHeartbeat = 25 * time.Second
 type eventFeed struct {
 	service *Service
 	req     *v1.SubscribeRequest
-	last    int // how many records to send from before the end, if req has no cursor
+	last    int32 // how many records to send from before the end, if req has no cursor
+	// keys, if not nil, replaces req and last for a feed of several keys.
+	keys *v1.FollowRequest
 }
 
 // parseEventFeed translates the request into a subscription.
@@ -52,14 +54,15 @@ func (s *Service) parseEventFeed(r *http.Request, query url.Values) (_ rpc.Event
 	}
 	feed := &eventFeed{service: s, req: req}
 	if query.Has("last") {
-		feed.last, err = strconv.Atoi(query.Get("last"))
-		if err != nil || feed.last < 1 || feed.last > maxLastRecords {
+		last, err := strconv.Atoi(query.Get("last"))
+		if err != nil || last < 1 || last > maxLastRecords {
 			return nil, badParameter(query, "last", "1 to "+strconv.Itoa(maxLastRecords))
 		}
+		feed.last = int32(last)
 	}
 	// The last key of a feed that had several continues from their cursor.
 	if keys := query["key"]; len(keys) > 1 || (len(keys) == 1 && frontier.IsKeysToken(req.Cursor)) {
-		return feed.withKeys(keys), nil
+		feed.keys = feed.newFollowRequest(keys)
 	}
 	return feed, nil
 }
@@ -90,49 +93,48 @@ func badParameter(query url.Values, name, want string) error {
 	return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%s %s: want %s", name, access.Quote(query.Get(name)), want)
 }
 
-// Request implements rpc.EventSource. The gate thus checks the same filter that Stream applies.
-func (e *eventFeed) Request() any { return e.req }
+func (e *eventFeed) newFollowRequest(keys []string) *v1.FollowRequest {
+	req := &v1.FollowRequest{
+		Topic: e.req.Topic, Cursor: e.req.Cursor, Last: e.last, Encoding: e.req.Encoding,
+		HeartbeatMs: e.req.HeartbeatMs,
+	}
+	if e.last == 0 {
+		req.Start = e.req.Start
+	}
+	for _, key := range keys {
+		req.Keys = append(req.Keys, &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key)}})
+	}
+	return req
+}
+
+// Request implements rpc.EventSource. The gate thus checks the same keys that Stream follows.
+func (e *eventFeed) Request() any {
+	if e.keys != nil {
+		return e.keys
+	}
+	return e.req
+}
 
 // Stream implements rpc.EventSource.
 func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
+	send := newEventSender(ctx, out)
+	if e.keys != nil {
+		return e.service.followKeys(ctx, e.keys, func(m *v1.FollowResponse) error { return send(m.Page) })
+	}
 	// A feed that does not fit is refused before it searches for its last records.
 	if err := admission.From(ctx).ReserveFeed(1); err != nil {
 		return err
 	}
-	send := newEventSender(ctx, out)
-	if e.last == 0 || e.req.Cursor != "" {
-		return e.service.stream(ctx, e.req, send)
-	}
-	found, err := e.readHistory(ctx, out)
-	if err != nil {
-		return err
-	}
-	e.req.Cursor = found.page.Cursor
-	if err := send(found.page); err != nil {
-		return err
-	}
-	return e.service.stream(ctx, e.req, send)
-}
-
-func (e *eventFeed) readHistory(ctx context.Context, out *rpc.EventWriter) (*history, error) {
-	search := &historySearch{req: &v1.ReadLastRequest{
-		Topic: e.req.Topic, Count: int32(e.last), Filter: e.req.Filter, Encoding: e.req.Encoding,
-		KeyCursor: e.req.KeyCursor,
-	}}
-	for {
-		if found, err := e.service.searchHistory(ctx, search); found != nil || err != nil {
-			return found, err
-		}
-		if err := cmp.Or(out.KeepAlive(ctx), e.service.checkDraining()); err != nil {
-			return nil, err
-		}
-	}
+	return e.service.stream(ctx, e.req, e.last, send)
 }
 
 // newEventSender returns a function that sends each page as an event.
 func newEventSender(ctx context.Context, out *rpc.EventWriter) func(*v1.FetchResponse) error {
 	isFirst := true
 	return func(page *v1.FetchResponse) error {
+		if page.Cursor == "" { // the feed is still searching for its last records
+			return out.KeepAlive(ctx)
+		}
 		// A named event moves the browser's last ID even without a listener, so it must have
 		// neither records nor gaps.
 		name := ""
@@ -143,33 +145,4 @@ func newEventSender(ctx context.Context, out *rpc.EventWriter) func(*v1.FetchRes
 		return out.Send(ctx, name, page.Cursor,
 			&v1.FetchResponse{Records: page.Records, Gaps: page.Gaps, Cursor: page.Cursor})
 	}
-}
-
-// keysEventFeed is an eventFeed of several keys.
-type keysEventFeed struct {
-	service *Service
-	req     *v1.FollowRequest
-}
-
-func (e *eventFeed) withKeys(keys []string) *keysEventFeed {
-	req := &v1.FollowRequest{
-		Topic: e.req.Topic, Cursor: e.req.Cursor, Last: int32(e.last), Encoding: e.req.Encoding,
-		HeartbeatMs: e.req.HeartbeatMs,
-	}
-	if e.last == 0 {
-		req.Start = e.req.Start
-	}
-	for _, key := range keys {
-		req.Keys = append(req.Keys, &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key)}})
-	}
-	return &keysEventFeed{e.service, req}
-}
-
-// Request implements rpc.EventSource.
-func (e *keysEventFeed) Request() any { return e.req }
-
-// Stream implements rpc.EventSource.
-func (e *keysEventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
-	send := newEventSender(ctx, out)
-	return e.service.followKeys(ctx, e.req, func(m *v1.FollowResponse) error { return send(m.Page) })
 }

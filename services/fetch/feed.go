@@ -183,12 +183,6 @@ func (s *Service) park(
 // hasWoken reports whether the window has ended the wait. The caller holds the windows' lock.
 func (p parking) hasWoken() bool { return p.window.HasWoken(p.waiter) }
 
-// isAnyWoken reports whether a window has ended the wait of any parked position.
-func (s *Service) isAnyWoken(parked []parking) (isWoken bool) {
-	s.windows.withLock(func() { isWoken = slices.ContainsFunc(parked, parking.hasWoken) })
-	return isWoken
-}
-
 // advanceParked moves the parked positions over the records of other keys, and returns the lasting
 // failure of any of their windows. The caller holds the windows' lock.
 func advanceParked(parked []parking) (failure error) {

@@ -184,7 +184,7 @@ func (l *liveLog) follow(req *v1.SubscribeRequest) *follower {
 	}
 	req.Topic = "t"
 	go func() {
-		f.err = l.s.stream(ctx, req, func(page *v1.FetchResponse) error {
+		f.err = l.s.stream(ctx, req, 0, func(page *v1.FetchResponse) error {
 			if f.stall != nil {
 				<-f.stall
 			}

@@ -4,18 +4,16 @@ package fetch
 // its own position, which only that key's pages and windows move. Adding or removing a key
 // therefore cannot affect the others (INV-E1).
 //
-// This file starts such a feed, and keysfeed.go keeps it running.
+// This file starts such a feed, and feedstream.go keeps it running.
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/frontier"
-	"github.com/malachilog/malachi/internal/core/window"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -29,13 +27,29 @@ func (s *Service) Follow(
 	return s.followKeys(ctx, req, stream.Send)
 }
 
+// keysFeed is a feedStream whose pages have the cursor of all its keys.
+type keysFeed struct {
+	feedStream
+	isAnnounced []bool // for each key, whether a response has had its start
+}
+
 // followKeys is Follow for any protocol.
 func (s *Service) followKeys(ctx context.Context, req *v1.FollowRequest, send func(*v1.FollowResponse) error) error {
 	keys, err := s.parseKeys(ctx, req)
 	if err != nil {
 		return err
 	}
-	f := &keysFeed{service: s, ticket: admission.From(ctx), send: send, heartbeat: keys[0].req.Wait, keys: keys}
+	f := &keysFeed{
+		service: s, ticket: admission.From(ctx), heartbeat: keys[0].req.Wait, keys: keys,
+		isAnnounced: make([]bool, len(keys)),
+	}
+	f.send = func(page *v1.FetchResponse) error {
+		m, err := f.newResponse(page)
+		if err != nil {
+			return err
+		}
+		return send(m)
+	}
 	// A feed that does not fit is refused before it reads anything.
 	if err := f.ticket.ReserveKeysFeed(len(keys), len(keys)); err != nil {
 		return err
@@ -70,10 +84,11 @@ func (s *Service) parseKeys(ctx context.Context, req *v1.FollowRequest) (keys []
 		return nil, invalid("set either start or last, not both")
 	}
 	for i, key := range req.GetKeys() {
-		r, err := s.parseSubscription(ctx, &v1.SubscribeRequest{
-			Filter: &v1.Filter{Key: key}, KeyCursor: true, Encoding: req.GetEncoding(), Decode: req.GetDecode(),
-			MaxRecords: req.GetMaxRecords(), HeartbeatMs: req.GetHeartbeatMs(),
-		})
+		one := &v1.SubscribeRequest{
+			Topic: req.GetTopic(), Filter: &v1.Filter{Key: key}, KeyCursor: true, Encoding: req.GetEncoding(),
+			Decode: req.GetDecode(), MaxRecords: req.GetMaxRecords(), HeartbeatMs: req.GetHeartbeatMs(),
+		}
+		r, err := s.parseSubscription(ctx, one)
 		if err != nil {
 			return nil, err
 		}
@@ -82,9 +97,11 @@ func (s *Service) parseKeys(ctx context.Context, req *v1.FollowRequest) (keys []
 		if same >= 0 {
 			return nil, invalid("keys %d and %d are the same: name each key once", same, i)
 		}
-		r.isStream, r.scope.converts = true, true
-		selector, _ := window.SelectorOf(r.Filter)
-		keys = append(keys, &followedKey{index: int32(i), req: r, selector: selector, isNew: true, isBehind: true})
+		k := newFollowedKey(r)
+		if req.GetLast() > 0 {
+			k.search = newHistorySearch(one, req.GetLast())
+		}
+		keys = append(keys, k)
 	}
 	return keys, nil
 }
@@ -97,30 +114,25 @@ func (f *keysFeed) start(ctx context.Context, req *v1.FollowRequest) error {
 	if err != nil {
 		return badCursor(err)
 	}
-	for i, k := range f.keys {
+	for _, k := range f.keys {
 		cursor := req.GetCursor()
 		if saved != nil {
 			cursor = saved[*k.req.scope.key]
 		}
 		if cursor == "" && req.GetLast() > 0 {
-			k.search = &historySearch{req: &v1.ReadLastRequest{
-				Topic: req.GetTopic(), Count: req.GetLast(), Filter: &v1.Filter{Key: req.GetKeys()[i]}, KeyCursor: true,
-				Encoding: req.GetEncoding(), Decode: req.GetDecode(),
-			}}
 			continue
 		}
-		err := f.addKey(ctx, req.GetTopic(), k, cursor, req.GetStart())
+		k.search = nil // a cursor overrides last
+		err := f.beginKey(ctx, req.GetTopic(), k, cursor, req.GetStart())
 		// A key with a cursor must stay in the feed's cursor, or it would begin again.
 		if cursor == "" && f.setAsideIfBlocked(k, err) {
 			continue
 		} else if err != nil {
 			return err
 		}
-		before, err := k.at.Token()
-		if err != nil {
+		if k.before, err = k.at.Token(); err != nil {
 			return err
 		}
-		f.starts = append(f.starts, &v1.KeyStart{Index: k.index, Before: before})
 	}
 	if f.topic == nil {
 		f.topic, _, err = f.service.resolveStart(ctx, req.GetTopic(), "", nil, keyScope{})
@@ -128,33 +140,27 @@ func (f *keysFeed) start(ctx context.Context, req *v1.FollowRequest) error {
 	return err
 }
 
-// searchKey makes one step of a key's search, and sends a page.
-func (f *keysFeed) searchKey(ctx context.Context, k *followedKey) error {
-	found, err := f.service.searchHistory(ctx, k.search)
-	if err != nil {
-		return err
+// newResponse gives a page the cursor of all keys that have begun, and the starts of the new ones.
+func (f *keysFeed) newResponse(page *v1.FetchResponse) (_ *v1.FollowResponse, err error) {
+	m := &v1.FollowResponse{Page: page, Heartbeat: len(page.Records) == 0}
+	frontiers, positions := make([]*frontier.Frontier, 0, len(f.keys)), 0
+	for i, k := range f.keys {
+		if !k.hasBegun {
+			continue
+		}
+		frontiers = append(frontiers, &k.at)
+		positions += len(k.at.Positions)
+		if !f.isAnnounced[i] {
+			f.isAnnounced[i] = true
+			m.Starts = append(m.Starts, &v1.KeyStart{Index: int32(i), Before: k.before})
+		}
 	}
-	if found == nil {
-		return f.deliver(&v1.FetchResponse{})
+	if err := f.ticket.ReserveKeysFeed(len(f.keys), positions); err != nil {
+		return nil, err
 	}
-	if err := f.addKey(ctx, f.topic.Name, k, found.page.Cursor, nil); err != nil {
-		return err
+	if page.Cursor, err = frontier.KeysToken(f.topic.UID, frontiers); err != nil {
+		return nil, badCursor(err)
 	}
-	k.search, f.starts = nil, append(f.starts, &v1.KeyStart{Index: k.index, Before: found.before})
-	return f.deliver(found.page)
-}
-
-// addKey makes a key a part of the feed's cursor. Without a cursor, it begins at start.
-func (f *keysFeed) addKey(
-	ctx context.Context, topic string, k *followedKey, cursor string, start *v1.StartPosition,
-) error {
-	t, at, err := f.service.resolveStart(ctx, topic, cursor, start, k.req.scope)
-	if err != nil {
-		return err
-	}
-	if f.topic != nil && f.topic.UID != t.UID {
-		return fmt.Errorf("topic %s was replaced while the feed started: %w", t.Name, storage.ErrUnavailable)
-	}
-	f.topic, k.at, f.frontiers = t, at, append(f.frontiers, &k.at)
-	return nil
+	page.Server = "" // another key's range can have another primary
+	return m, nil
 }

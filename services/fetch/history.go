@@ -21,6 +21,14 @@ type historySearch struct {
 	cursor string // before the oldest record so far
 }
 
+// newHistorySearch returns a search for the last records of a subscription.
+func newHistorySearch(req *v1.SubscribeRequest, last int32) *historySearch {
+	return &historySearch{req: &v1.ReadLastRequest{
+		Topic: req.GetTopic(), Count: last, Filter: req.GetFilter(), KeyCursor: req.GetKeyCursor(),
+		Encoding: req.GetEncoding(), Decode: req.GetDecode(),
+	}}
+}
+
 // searchHistory makes one step, and returns nil if more are needed. The caller must then send a
 // response.
 //

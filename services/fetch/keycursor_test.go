@@ -283,7 +283,7 @@ func TestKeyCursorIsRefusedForAnyOtherRead(t *testing.T) {
 		wantRefusal(s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Cursor: cursor, Filter: other}))
 		wantRefusal(s.Fetch(ctx, &v1.FetchRequest{Topic: "t", End: cursor, Filter: other}))
 		wantRefusal(s.ReadLast(ctx, &v1.ReadLastRequest{Topic: "t", Before: cursor, Filter: other}))
-		wantRefusal(nil, s.stream(ctx, &v1.SubscribeRequest{Topic: "t", Cursor: cursor, Filter: other},
+		wantRefusal(nil, s.stream(ctx, &v1.SubscribeRequest{Topic: "t", Cursor: cursor, Filter: other}, 0,
 			func(*v1.FetchResponse) error { return context.Canceled }))
 	}
 	wantRefusal(s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Cursor: "0@0", End: cursor}))

@@ -127,20 +127,40 @@ func (s *Service) joinAudience(ctx context.Context, req *v1.SubscribeRequest, zo
 	}
 }
 
+// sendSharedPage sends the page that another feed has made from the same position, or else makes
+// one.
+func (f *feedStream) sendSharedPage(ctx context.Context, k *followedKey, r request) error {
+	shared := f.takeSharedPage(k)
+	if shared == nil {
+		page, made, err := f.makeSharedPage(ctx, k, r)
+		if err != nil {
+			return err
+		}
+		if made == nil {
+			return f.deliver(page)
+		}
+		shared = made
+	}
+	page := shared.page
+	return shared.encoding.Use(ctx, func() error { return f.deliver(page) })
+}
+
 // makeSharedPage makes the feed's next page. If other feeds can use it, it is also returned as
 // shared.
-func (f *feedStream) makeSharedPage(ctx context.Context, r request) (*v1.FetchResponse, *sharedPage, error) {
+func (f *feedStream) makeSharedPage(
+	ctx context.Context, k *followedKey, r request,
+) (*v1.FetchResponse, *sharedPage, error) {
 	s := f.service
 	if t, err := s.findLatest(f.topic); err == nil { // the page reports an error
 		f.topic = t
 	}
-	made := &sharedPage{key: f.audience.keyAt(&f.at), topic: f.topic, from: cloneFrontier(f.at)}
+	made := &sharedPage{key: k.audience.keyAt(&k.at), topic: f.topic, from: cloneFrontier(k.at)}
 	r.receipt = &made.receipt
-	page, err := f.readPage(ctx, r)
+	page, err := f.readPage(ctx, k, r)
 	if err != nil || made.records == 0 || !made.isFromWindows {
 		return page, nil, err
 	}
-	made.page, made.to, made.encoding = page, cloneFrontier(f.at), new(rpc.SharedEncoding)
+	made.page, made.to, made.encoding = page, cloneFrontier(k.at), new(rpc.SharedEncoding)
 	made.memory = f.ticket.CostOf(proto.Size(page)) + made.values*rpc.ValueBytes
 	s.windows.withLock(func() {
 		// The check is under the lock, so that PurgeWindows cannot miss a page that was read before
@@ -155,11 +175,11 @@ func (f *feedStream) makeSharedPage(ctx context.Context, r request) (*v1.FetchRe
 
 // takeSharedPage returns a page that the feed could have made itself, or nil. It moves the feed
 // past that page, and accounts for it as Read does.
-func (f *feedStream) takeSharedPage() *sharedPage {
+func (f *feedStream) takeSharedPage(k *followedKey) *sharedPage {
 	s, began := f.service, time.Now()
 	var p *sharedPage
-	s.windows.withLock(func() { p = s.windows.shared.pages.Peek(f.audience.keyAt(&f.at)) })
-	if p == nil || !isSameFrontier(&p.from, &f.at) {
+	s.windows.withLock(func() { p = s.windows.shared.pages.Peek(k.audience.keyAt(&k.at)) })
+	if p == nil || !isSameFrontier(&p.from, &k.at) {
 		return nil
 	}
 	// With other metadata, the records may have been deleted (INV-E1).
@@ -169,7 +189,7 @@ func (f *feedStream) takeSharedPage() *sharedPage {
 	if allowance, _ := f.ticket.Allowance(); p.scanned > allowance || !f.reserveShared(p) {
 		return nil
 	}
-	f.at = cloneFrontier(p.to)
+	k.at = cloneFrontier(p.to)
 	f.ticket.Charge(p.scanned)
 	s.windows.fromWindows.Add(int64(p.scanned))
 	for _, trace := range p.traces {
