@@ -6,7 +6,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // The steps of this file cause automatic changes, which the model must not notice. What they start
@@ -48,9 +47,7 @@ func (r *run) surge(s step) string {
 	}
 	settings := &v1.PolicySettings{
 		SplitRecordsPerSecond: &v1.MaxCount{Bound: &v1.MaxCount_Max{Max: 3}}, MaxRanges: new(int32(6)),
-	}
-	if r.level >= storage.LevelDemand {
-		settings.MergeAfter = parseAge(s[2])
+		MergeAfter: parseAge(s[2]),
 	}
 	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{Name: t.Policy, Settings: settings})
 	before := r.describe(t).Topic.ActiveRanges

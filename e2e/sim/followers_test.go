@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // followerPrefix starts the names of the groups and topics of followers.
@@ -73,9 +72,6 @@ func (r *run) follow(s step) string {
 		if t = r.pickTopic(s[1], isPartitioned); t == nil {
 			return allElastic
 		}
-	}
-	if kind == "keys" && r.level < storage.LevelKeysFeeds {
-		kind = "feed"
 	}
 	r.finishOwn(kind)
 	checkGone := t.WatchGone()

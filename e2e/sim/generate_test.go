@@ -95,7 +95,7 @@ var motifs = map[string][]string{
 	"demand": {
 		`follow TOPIC group|feed|pipeline, stage WRITER TOPIC, send WRITER TOPIC transact|conditional lost, surge,
 		release, lull, check`,
-		`raise-level, follow TOPIC group|pipeline, surge TOPIC 20s, stage WRITER TOPIC, lull, end, check`,
+		`follow TOPIC group|pipeline, surge TOPIC 20s, stage WRITER TOPIC, lull, end, check`,
 		`ranges t0 4, follow t2 kafka, follow, send WRITER TOPIC sdk|kafka lost, skew, release, check`,
 	},
 	"retries": {

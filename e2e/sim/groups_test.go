@@ -105,8 +105,7 @@ func (r *run) skipInGroup(s step) string {
 	for record, err := range member.Records(ctx) {
 		r.must(r.checkTime("a group's next record", began, callTime, err))
 		r.must(r.process(t, model.Group, []model.Seen{toSeen(record)}, func() error {
-			// Compaction can remove the record first, and a cluster below level 22 refuses the
-			// call.
+			// Compaction can remove the record first.
 			_, err := r.client.Groups().ResetGroup(r.newContext(), &v1.ResetGroupRequest{
 				Topic: t.Name, Group: nativeGroup, To: &v1.ResetGroupRequest_Skip{Skip: record.ID}, Force: true,
 			})

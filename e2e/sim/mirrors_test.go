@@ -119,10 +119,8 @@ func (r *run) promoteMirror(s step) string {
 		r.violate("mirror", "%s was promoted at %d, but has acknowledged a copy up to %d", name, end, last)
 	}
 	own := r.checkPromoted(name, end, isSourceLost)
-	if r.level >= storage.LevelLateRecords {
-		r.checkLateGroup(m, end, isSourceLost)
-		r.checkLateRecords(m, end, own)
-	}
+	r.checkLateGroup(m, end, isSourceLost)
+	r.checkLateRecords(m, end, own)
 	return ""
 }
 

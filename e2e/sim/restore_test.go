@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // source is a bucket of a lost cluster, and its content when that was lost.
@@ -147,7 +146,7 @@ func (r *run) restore(s step) string {
 	if declines {
 		args = append(args, "--adopt=false")
 	}
-	r.adoptsByItself = !declines && r.level >= storage.LevelAdoptionJob
+	r.adoptsByItself = !declines
 	if s[1] == "source-bucket" {
 		r.checkRestoreIntoSource(from, args)
 	}
@@ -394,13 +393,10 @@ func (r *run) prepareTarget(history string) (check func()) {
 			r.must(r.write(r.client, t.Name, client.Record{}))
 			r.must(r.delete(t.Name))
 			t.Renumber()
-			if r.level < storage.LevelDisjointShifts {
-				t.AllowReusedOffsets()
-			}
 		}
 	case "unused-names": // as Terraform creates them
 		for _, t := range r.model.Topics {
-			if t.HasPolicy() && r.level >= storage.LevelReplacedTopics {
+			if t.HasPolicy() {
 				call(r, r.admin.CreateTopic,
 					&v1.CreateTopicRequest{Name: t.Name, Nonce: t.Name, KafkaPartitions: int32(t.Partitions)})
 			}
@@ -442,10 +438,9 @@ func (r *run) checkSurvivors() {
 		}
 		for _, got := range topics {
 			t := r.model.Topic(got.Name)
-			isDormant := t.Overrides.DormantTombstoneAge != 0
 			t.Policy, t.Overrides, t.CompactionLag = got.Policy, model.Overrides{}, 0
 			for name, value := range got.Overrides {
-				setOverride(t, name, value, isDormant)
+				setOverride(t, name, value)
 			}
 		}
 	})

@@ -35,7 +35,7 @@ type run struct {
 	rng    *rand.Rand
 	names  int // for uniqueName
 	limits limits
-	level  storage.Level // of the cluster, and of the target of a restore
+	level  storage.Level // the least that the cluster has, because it also rises by itself
 
 	activities []*activity
 	writers    map[string]*writer

@@ -53,10 +53,10 @@ func parseScript(text string) (s script, _ error) {
 				return s, fmt.Errorf("the first line is %q, not like %q", fields, "seed 1 brokers 3")
 			}
 		case fields[0] == "level":
-			if len(fields) != 2 || number(fields[1]) <= 0 || number(fields[1]) > int(storage.CurrentLevel) {
-				return s, fmt.Errorf("%q names no feature level: want 1 to %d", fields, storage.CurrentLevel)
+			s.level = storage.Level(number(fields[len(fields)-1]))
+			if len(fields) != 2 || s.level < storage.FloorLevel || s.level > storage.CurrentLevel {
+				return s, fmt.Errorf("%q: want a level from %d to %d", fields, storage.FloorLevel, storage.CurrentLevel)
 			}
-			s.level = storage.Level(number(fields[1]))
 		case fields[0] == "limit":
 			if len(fields) != 3 || limitChoices[fields[1]] == "" || number(fields[2]) <= 0 {
 				return s, fmt.Errorf("%q is no limit: see limits_test.go", fields)
@@ -116,7 +116,7 @@ func shorten[E any](list []E, fails func([]E) bool) []E {
 
 func TestScriptsAreReadBack(t *testing.T) {
 	s := generate(7, 500)
-	s.level = previousLevel
+	s.level = storage.FloorLevel
 	want := s.String()
 	if got, err := parseScript("# a comment\n" + want); err != nil || got.String() != want {
 		t.Errorf("got %v, %v", got, err)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 func (r *run) create(t model.Topic) *model.Topic {
@@ -52,7 +51,6 @@ func (r *run) recreate(s step) string {
 // apply changes the model's settings, and checks that the cluster shows the resulting holds and
 // warnings.
 func (r *run) apply(change model.Change, edit func()) {
-	change.HoldsInherited = r.level >= storage.LevelInheritedHolds
 	isHeld := func(got *v1.Topic) bool { return got.HoldEndTime != nil || got.HeldUntilConfirmed }
 	r.must(r.model.Apply(change, edit))
 	for _, t := range r.model.Topics {
@@ -145,7 +143,7 @@ func (r *run) createPolicy(name string) {
 func (r *run) setPolicy(name string, p model.Policy) {
 	compacts := func(p model.Policy) bool { return p.Compaction != nil && *p.Compaction }
 	startsCompaction := compacts(p) && !compacts(r.model.Policies[name])
-	if startsCompaction && name != "default" && r.level >= storage.LevelImpliedRetention {
+	if startsCompaction && name != "default" {
 		p.Age, p.Bytes = cmp.Or(p.Age, model.Unlimited), cmp.Or(p.Bytes, model.Unlimited)
 	}
 	r.model.Policies[name] = p
@@ -279,16 +277,12 @@ func (r *run) override(s step) string {
 	if len(preview.GetRisks()) > 0 && (!t.Protected || update.AllowHold) {
 		change.Shown = []string{t.Name}
 	}
-	r.apply(change, func() {
-		isDormant := r.level < storage.LevelOwnTombstones || t.Overrides.DormantTombstoneAge != 0
-		setOverride(t, name, value, isDormant)
-	})
+	r.apply(change, func() { setOverride(t, name, value) })
 	return ""
 }
 
-// setOverride changes the model. The scripts give delete.retention.ms only one value, so a dormant
-// declaration stays dormant until it is removed.
-func setOverride(t *model.Topic, name, value string, hasDormantTombstones bool) {
+// setOverride changes the model.
+func setOverride(t *model.Topic, name, value string) {
 	limit := func(unit int64) int64 {
 		if value == "-1" {
 			return model.Unlimited
@@ -301,11 +295,7 @@ func setOverride(t *model.Topic, name, value string, hasDormantTombstones bool) 
 	case "min.compaction.lag.ms":
 		t.CompactionLag = time.Duration(number(value)) * time.Millisecond
 	case "delete.retention.ms":
-		if age := time.Duration(limit(int64(time.Millisecond))); hasDormantTombstones {
-			t.Overrides.DormantTombstoneAge = age
-		} else {
-			t.Overrides.TombstoneAge = age
-		}
+		t.Overrides.TombstoneAge = time.Duration(limit(int64(time.Millisecond)))
 	case "retention.ms":
 		t.Overrides.Age = time.Duration(limit(int64(time.Millisecond)))
 	case "retention.bytes":

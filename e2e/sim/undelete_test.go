@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -38,13 +37,13 @@ func (r *run) undelete(s step) string {
 	if s[2] == "now" {
 		req.FlushTimeout = durationpb.New(0)
 	}
-	drains := s[2] != "now" && r.level >= storage.LevelDrains
-	if s[2] == "outage" && drains {
+	drains := s[2] != "now"
+	if s[2] == "outage" {
 		r.bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put})
 	}
 	deleted, err := try(r, r.admin.DeleteTopic, req)
 	r.must(ignoreNotFound(err))
-	if s[2] == "outage" && drains {
+	if s[2] == "outage" {
 		r.disturbDrain()
 	}
 	r.bucket.Heal()
@@ -63,7 +62,7 @@ func (r *run) undelete(s step) string {
 	code := r.command(commandTime, args, accepted...)
 	t.Undelete(unflushed, drains)
 	// A purge of the old topic takes nothing from the new one, and may be refused for it (INV-B7).
-	if r.level >= storage.LevelStoredGrace && r.isOneIn(2) {
+	if r.isOneIn(2) {
 		if _, err := try(r, r.admin.PurgeTopic, &v1.PurgeTopicRequest{Name: t.Name, Uid: uid}); !r.isRefused(err) {
 			r.must(err)
 		}

@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // write produces records. Any goroutine may call it.
@@ -211,7 +210,6 @@ func (r *run) erase(s step) string {
 	if r.isProtected(t, err) {
 		return protected
 	}
-	r.model.MarkersExpire = r.level >= storage.LevelDefaultMarkers
 	r.erasures = append(r.erasures, erasure{t, t.Erase(s[2])})
 	return ""
 }

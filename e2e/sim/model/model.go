@@ -32,8 +32,6 @@ type Cluster struct {
 	Registry Registry
 	// MarkerAge is the age from which an erase marker can expire, if its policy has a TombstoneAge.
 	MarkerAge time.Duration
-	// MarkersExpire means that a new marker also expires if no setting mentions tombstones.
-	MarkersExpire bool
 
 	now     func() time.Time
 	written int
@@ -117,10 +115,8 @@ type Record struct {
 	route   Route // never Native
 	pinned  bool  // its writer has chosen the partition
 	marker  bool  // an erasure has written it, so readers cannot identify it
-	// expiresByDefault means that the marker also expires if no setting mentions tombstones.
-	expiresByDefault bool
-	expires          bool // retention or a trim can remove it
-	cleaned          bool // compaction or an erasure can remove it
+	expires bool  // retention or a trim can remove it
+	cleaned bool  // compaction or an erasure can remove it
 	// outdated means that nothing but a later record of its key permits its removal.
 	outdated bool
 	trimmed  bool // a trim has reported its removal
@@ -272,9 +268,6 @@ func (t *Topic) Renumber() {
 	}
 }
 
-// AllowReusedOffsets permits other records at the Kafka offsets that readers have seen.
-func (t *Topic) AllowReusedOffsets() { clear(t.offsets) }
-
 // Trim deletes all present records. Only those whose write is in progress may stay.
 func (t *Topic) Trim() {
 	for _, r := range t.records {
@@ -325,7 +318,6 @@ func (t *Topic) Erase(key string) []*Record {
 	erased := t.listKey(key)
 	marker := t.Write(key, "", Native)
 	marker.marker, marker.fate = true, may
-	marker.expiresByDefault = t.cluster.MarkersExpire
 	for _, r := range erased {
 		r.clean()
 	}

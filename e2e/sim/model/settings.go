@@ -27,12 +27,10 @@ type Policy struct {
 
 // Overrides are a topic's own settings. Zero values are inherited.
 type Overrides struct {
-	Cleanup string
-	Age     time.Duration
-	Bytes   int64
-	// TombstoneAge is delete.retention.ms. DormantTombstoneAge has it instead if it was declared
-	// before it could apply.
-	TombstoneAge, DormantTombstoneAge time.Duration
+	Cleanup      string
+	Age          time.Duration
+	Bytes        int64
+	TombstoneAge time.Duration // delete.retention.ms
 }
 
 // Keeps is what a topic keeps.
@@ -111,8 +109,8 @@ func (t *Topic) leavesMarkersOpen() bool {
 }
 
 // markerAge returns the age from which an erase marker can expire.
-func (t *Topic) markerAge(r *Record) time.Duration {
-	if r.expiresByDefault && t.leavesMarkersOpen() {
+func (t *Topic) markerAge() time.Duration {
+	if t.leavesMarkersOpen() {
 		return t.cluster.MarkerAge
 	}
 	if !t.HasPolicy() {
@@ -147,9 +145,6 @@ type Change struct {
 	Confirmed bool
 	// OnlyLimits means that it names only a retention, so that it does not confirm compaction.
 	OnlyLimits bool
-	// HoldsInherited means that the feature level holds the inherited retention of compacted
-	// topics.
-	HoldsInherited bool
 }
 
 // Apply calls edit, which changes settings, and checks that no topic keeps less by surprise.
@@ -163,7 +158,7 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 	for _, t := range c.Topics {
 		less, shown := t.Effective().IsLess(before[t]), slices.Contains(change.Shown, t.Name)
 		confirmed := change.Confirmed && shown
-		t.holdInherited(before[t], change.HoldsInherited && !confirmed)
+		t.holdInherited(before[t], !confirmed)
 		switch {
 		case less && !shown:
 			return Violate("surprise", "%s kept %+v, and now keeps %+v, but only %q were shown",
@@ -213,7 +208,7 @@ func (t *Topic) permitRemovals() {
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		isOldMarker := r.marker && age >= t.markerAge(r)
+		isOldMarker := r.marker && age >= t.markerAge()
 		if isOldMarker || (keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r)) {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {

@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -80,31 +79,19 @@ func TestAPIAdoptsByDefault(t *testing.T) {
 	})
 }
 
-func TestAdoptionWaitsForTheOperatorIfItIsDeclinedOrUnsupported(t *testing.T) {
-	older := setup{brokers: 1, bucket: true, level: storage.LevelAdoptionJob - 1}
-	for name, c := range map[string]struct {
-		cluster setup
-		flags   []string
-	}{
-		"declined":    {oneTiered, []string{"--adopt=false"}},
-		"older level": {older, nil},
-	} {
-		t.Run(name, func(t *testing.T) {
-			simulate(t, c.cluster, func(f *fixture) {
-				from := f.loseNumbered(20)
-				n := f.newCluster(c.cluster)
-				n.requireExit(n.restoreFrom(from, c.flags...), 0, "until `malachi restore adopt` has copied them")
-				n.Sleep(time.Minute)
-				if status := n.readTieringStatus(); status.GetForeignSegments() != 4 ||
-					status.GetAdoptingTopics() != 0 {
-					f.t.Errorf("got the status %v, want 4 foreign segments and no adoption", status)
-				}
-				n.expect(0, "restore adopt")
-				f.Cluster.Bucket.Vanish()
-				n.requireNumbered(20)
-			})
-		})
-	}
+func TestAdoptionWaitsForTheOperatorIfItIsDeclined(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(20)
+		n := f.newCluster(oneTiered)
+		n.requireExit(n.restoreFrom(from, "--adopt=false"), 0, "until `malachi restore adopt` has copied them")
+		n.Sleep(time.Minute)
+		if status := n.readTieringStatus(); status.GetForeignSegments() != 4 || status.GetAdoptingTopics() != 0 {
+			f.t.Errorf("got the status %v, want 4 foreign segments and no adoption", status)
+		}
+		n.expect(0, "restore adopt")
+		f.Cluster.Bucket.Vanish()
+		n.requireNumbered(20)
+	})
 }
 
 func TestFailingAdoptionIsShownAndRetried(t *testing.T) {

@@ -136,18 +136,3 @@ func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
 		f.expect(0, "topic erase t --key ben --yes", "could not be decoded")
 	})
 }
-
-func TestLevel21ErasesAndDeletesWithoutNewFormats(t *testing.T) {
-	simulate(t, setup{brokers: 1, bucket: true, level: 21}, func(f *fixture) {
-		uid := f.createNumbered(10, "")
-		f.expect(5, "topic erase t --key 1 --yes --marker-retention 1h", "level 22")
-		f.expect(0, "get t 1")
-		f.expect(0, "topic erase t --key 1 --yes --wait")
-		if e := f.getCompaction().GetErasures()[0]; e.RemovedRecords != nil {
-			f.t.Errorf("got %v, want no count", e)
-		}
-		f.deleteFlushed(topic)
-		f.expect(5, "topic purge t --yes --uid "+uid, "level 22")
-		f.expect(0, "topic undelete t")
-	})
-}

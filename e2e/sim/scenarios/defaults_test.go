@@ -14,6 +14,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 func (f *fixture) produceKeys(name string, n int) {
@@ -103,18 +105,16 @@ func TestEraseMarkerExpiresUnlessASettingKeepsIt(t *testing.T) {
 	const week = 7 * 24 * time.Hour
 	for _, c := range []struct {
 		name, policy, overrides string
-		level                   storage.Level
 		want                    time.Duration // 0 if the marker stays
 	}{
-		{"default", "p --key-index off", "", 0, week},
-		{"off", "p --tombstone-retention off", "", 0, 0},
-		{"off in default", "default --tombstone-retention off", "", 0, 0},
-		{"longer", "p --tombstone-retention 30d", "", 0, 30 * 24 * time.Hour},
-		{"override", "p --key-index off", "--override compaction=on --override tombstone_retention=off", 0, 0},
-		{"lower level", "p --key-index off", "", storage.LevelDefaultMarkers - 1, 0},
+		{"default", "p --key-index off", "", week},
+		{"off", "p --tombstone-retention off", "", 0},
+		{"off in default", "default --tombstone-retention off", "", 0},
+		{"longer", "p --tombstone-retention 30d", "", 30 * 24 * time.Hour},
+		{"override", "p --key-index off", "--override compaction=on --override tombstone_retention=off", 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			simulate(t, setup{brokers: 1, bucket: true, level: c.level}, func(f *fixture) {
+			simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
 				f.expect(0, "policy create p")
 				f.expect(0, "topic create t --policy p "+c.overrides)
 				f.produceKeys(topic, 3)
@@ -204,14 +204,39 @@ func TestConvertedTopicEqualsOneThatWasCreatedWithPartitions(t *testing.T) {
 	})
 }
 
+// restoreAsOld continues in a cluster at the floor level, as after an upgrade. edit gives each topic
+// the state that an earlier version would have stored.
+func (f *fixture) restoreAsOld(edit func(*manifest.Topic)) *fixture {
+	f.run("tiering", "flush")
+	bucket, cluster := f.Cluster.Bucket, f.clusterID()
+	f.PowerLoss(f.Running()...)
+	uids, _, err := manifest.Topics(f.ctx, bucket, cluster)
+	f.must(err)
+	for _, uid := range uids {
+		m, err := manifest.Newest(f.ctx, bucket, cluster, uid)
+		f.must(err)
+		edit(m)
+		m.MetaVersion++
+		f.must(manifest.Write(f.ctx, bucket, m))
+	}
+	n := f.newCluster(setup{brokers: 1, bucket: true, level: storage.FloorLevel})
+	n.requireExit(n.restoreFrom(bucket.URL), 0, "")
+	return n
+}
+
 func TestOneCommandEndsTheLegacyBehaviorsOfATopic(t *testing.T) {
 	inv.Covers(t, "INV-A9")
-	simulate(t, setup{brokers: 1, level: storage.LevelEqualConversions - 1}, func(f *fixture) {
-		f.expect(0, "topic create t")
-		f.expect(0, "topic update t --kafka-partitions 1")
-		f.expect(0, "topic create sized --override max.message.bytes=8MB")
-		f.expect(5, "topic upgrade sized --yes", "malachi cluster level")
-		f.expect(0, fmt.Sprint("cluster level ", storage.CurrentLevel))
+	simulate(t, oneTiered, func(f *fixture) {
+		f.expect(0, "topic create t --kafka-partitions 1")
+		f.expect(0, "topic create sized")
+		f = f.restoreAsOld(func(m *manifest.Topic) {
+			m.Overrides = override.Set{}
+			if m.Name == "sized" {
+				var err error
+				m.Overrides, err = m.Overrides.With(map[string]string{override.NameMessageBytes: "8MB"})
+				f.must(err)
+			}
+		})
 		f.expect(0, "topic describe t", "max.message.bytes", "only gzip and LZ4", "malachi topic upgrade t")
 		f.expect(2, "topic upgrade t", "--yes")
 		f.expect(0, "topic upgrade t --dry-run", "AFFECTS_CLIENTS")
@@ -239,9 +264,9 @@ func TestOneCommandEndsTheLegacyBehaviorsOfATopic(t *testing.T) {
 
 func TestUpgradeThatKeepsLessNeedsConsent(t *testing.T) {
 	inv.Covers(t, "INV-F1")
-	simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelOwnTombstones - 1}, func(f *fixture) {
+	simulate(t, oneTiered, func(f *fixture) {
 		f.expect(0, "topic create t --deletion-protection --override compaction=on --override tombstone_retention=1s")
-		f.expect(0, fmt.Sprint("cluster level ", storage.CurrentLevel))
+		f = f.restoreAsOld(func(m *manifest.Topic) { m.Overrides.OwnTombstones = false })
 		f.expect(2, "topic upgrade t", "with tombstones for 1s")
 		f.expect(0, "topic upgrade t --yes", "deletion is held")
 	})

@@ -162,39 +162,3 @@ func purgeDuringRestore(t *testing.T, findsObjects bool) {
 		}
 	})
 }
-
-// A tombstone of the lower level does not name its sources, so nothing refuses their purge.
-func TestUndeleteIsRefusedIfItsBorrowedObjectsArePurged(t *testing.T) {
-	inv.Covers(t, "INV-B7")
-	simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelDeletedSources - 1}, func(f *fixture) {
-		uid := f.createNumbered(10, "")
-		f.flush()
-		// The copy keeps borrowing the objects, because it cannot write its own.
-		f.Cluster.Bucket.Inject(memstore.Fault{
-			Kind: memstore.Internal500, Op: memstore.Put, Prefix: strings.TrimSuffix(f.formatPrefixOf(uid), uid+"/"),
-		})
-		req := &v1.RestoreTopicRequest{From: f.Cluster.Bucket.URL, Cluster: f.Client.Cluster(), Uid: uid, As: "copy"}
-		if _, err := f.admin().RestoreTopic(f.within(10*time.Second), req); err == nil {
-			f.t.Fatal("the restore has copied the objects")
-		}
-		f.countInGroup(f.Client, "copy", "g")
-		f.deleteFlushed("copy")
-		f.deleteTopic()
-		f.Sleep(time.Minute) // until both topics are removed
-		// The undelete reads the backup of the groups after it has found the objects.
-		f.Cluster.Bucket.Inject(memstore.Fault{
-			Kind: memstore.HangBefore, Op: memstore.Get, Prefix: manifest.GroupsPrefix(f.clusterID()),
-		})
-		undeleted := make(chan error, 1)
-		go func() {
-			_, err := f.admin().UndeleteTopic(f.ctx, &v1.UndeleteTopicRequest{Name: "copy"})
-			undeleted <- err
-		}()
-		f.Sleep(3 * time.Second)
-		f.Cluster.Bucket.Heal() // the hanging request is repeated only after its timeout
-		f.expect(0, "topic purge t --yes --uid "+uid)
-		if err := <-undeleted; err == nil || !strings.Contains(err.Error(), "has been purged") {
-			f.t.Errorf("the undelete returns %v, want a refusal", err)
-		}
-	})
-}

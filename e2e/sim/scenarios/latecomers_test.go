@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
-	"github.com/malachilog/malachi/storage"
 )
 
 func TestGroupFollowsAfterThePromotion(t *testing.T) {
@@ -214,24 +213,5 @@ func TestFailoverRewindsAGroupWhoseOutputHasNoMirrorYet(t *testing.T) {
 		s.requireOffsets("g", "0@3")
 		s.expect(0, "mirror promote t --source-lost --yes")
 		s.requireOffsets("g", "0@1")
-	})
-}
-
-func TestMirrorsAtLevel21StoreNothingNew(t *testing.T) {
-	skipIfShort(t)
-	simulate(t, setup{brokers: 1}, func(source *fixture) {
-		s := &standby{fixture: source.newCluster(setup{brokers: 1, level: storage.LevelMirrors}), source: source}
-		s.from = " --from " + source.writeProperties()
-		source.newTeam(1)
-		source.override("message.timestamp.type", "LogAppendTime")
-		source.sendWithKafka(numbered(0, 10, 1))
-		source.commitOffset(5, "g")
-		s.catchUp(0, "", "topic override t message.timestamp.type=LogAppendTime")
-		s.expect(5, "mirror promote t --source-lost --rewind-groups --yes", "feature level 22")
-		s.expect(0, "mirror promote t --source-lost --yes", "promoted topic t", "group g may skip")
-		source.sendWithKafka(numbered(10, 12, 1))
-		s.expect(5, "mirror append-late t --yes"+s.from, "level 22")
-		s.expect(0, "cluster level 22")
-		s.expect(0, "mirror append-late t --yes"+s.from, "appended 2 late records")
 	})
 }

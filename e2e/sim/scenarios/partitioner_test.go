@@ -14,6 +14,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	partitioning "github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/tiering/manifest"
 )
 
 // A native key settles the partitioner before a writer with another one starts. No broker watches
@@ -119,19 +120,16 @@ func TestTransactionsMarkOnlyMisplacedKeys(t *testing.T) {
 	})
 }
 
-func TestKeysFromBelowTheLevelAreExamined(t *testing.T) {
-	simulate(t, setup{brokers: 1, level: 21}, func(f *fixture) {
+func TestKeysThatHaveLeftNoMarkAreExamined(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
 		f.createPartitioned("")
 		put := func(key string) error { return f.Client.Produce(f.ctx, topic, client.Record{Key: []byte(key)}) }
 		f.must(put("native"))
 		away := 1 - partitioning.Topic{Count: 2}.HomeOf([]byte("k"))
 		f.sendWithKafka([]*kgo.Record{{Key: []byte("k"), Value: []byte("old"), Partition: away}})
-		for _, when := range []string{"in the broker that saw the key", "after a restart"} {
-			if err := put("k"); err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
-				f.t.Errorf("%s: got %v, want a conflict", when, err)
-			}
-			f.Brokers()[0].Restart()
-			f.roll()
+		f = f.restoreAsOld(func(m *manifest.Topic) { m.Partitions.Misfits = 0 })
+		if err := put("k"); err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
+			f.t.Errorf("got %v, want a conflict", err)
 		}
 	})
 }

@@ -508,22 +508,14 @@ func TestStatusSaysThatNoAdminKeySealsTheUsers(t *testing.T) {
 	})
 }
 
-func TestUsersAreSealedOnlyFromTheirLevel(t *testing.T) {
-	old := protectedBy(rootKey, 1)
-	old.level = storage.LevelSealedUsers - 1
-	simulate(t, old, func(f *fixture) {
+// A version at the floor level might not know every limit on a user's rights.
+func TestUsersAreNotRestoredBelowTheLevelOfTheirBackup(t *testing.T) {
+	simulate(t, protectedBy(rootKey, 1), func(f *fixture) {
 		f.fillSource()
-		f.Sleep(2 * time.Minute)
-		if key, _ := f.findObject(f.Cluster.Bucket, "USERS"); key != "" || f.readUsersBackup() != nil {
-			f.t.Errorf("got the object %q and the status %v, want neither", key, f.readUsersBackup())
-		}
-		f.run("cluster", "level", fmt.Sprint(storage.LevelSealedUsers))
-		f.requireWithin(2*time.Minute, "the backup is current", func() bool {
-			return f.readUsersBackup().GetState() == v1.UsersBackupStatus_CURRENT
-		})
 		f.PowerLoss(f.Running()...)
-
-		n := f.newCluster(old)
+		upgraded := protectedBy(rootKey, 1)
+		upgraded.level = storage.FloorLevel
+		n := f.newCluster(upgraded)
 		n.requireExit(n.restoreFrom(f.Cluster.Bucket.URL), 0, notRestored)
 		n.requireReaders()
 	})

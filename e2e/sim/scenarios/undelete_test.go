@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -32,9 +33,6 @@ const shortGrace = time.Minute
 const interruptionStep = 40 * time.Millisecond
 
 var undeletable = setup{bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = shortGrace }}
-
-// withoutDrains is a cluster in which a deletion saves only what its flush has uploaded.
-var withoutDrains = setup{bucket: true, level: storage.LevelDrains - 1}
 
 // expect runs a command line, and requires its exit code and parts of its output.
 func (f *fixture) expect(code int, line string, parts ...string) string {
@@ -63,6 +61,13 @@ func (f *fixture) createNumbered(n int, policy string) string {
 	f.awaitClaims()
 	f.sendWithKafka(numbered(0, n, 2))
 	return created.GetTopic().GetUid()
+}
+
+// deleteUnflushed deletes the topic without a flush, and so without a drain.
+func (f *fixture) deleteUnflushed() {
+	f.t.Helper()
+	call(f, f.admin().DeleteTopic, &v1.DeleteTopicRequest{Name: topic, FlushTimeout: durationpb.New(0)})
+	f.Client = f.newClient() // the old one knows the old UID
 }
 
 // deleteFlushed deletes a topic, and waits until the metadata has only its tombstone.
@@ -146,7 +151,7 @@ func (f *fixture) deleteWithKafka(names ...string) {
 
 func TestUndeleteReturnsRecordsAndGroups(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		uid := f.createNumbered(300, "")
 		f.expect(0, "group reset t kafka --to 0@5,1@7")
 		f.expect(0, "group reset t native --to latest")
@@ -155,13 +160,11 @@ func TestUndeleteReturnsRecordsAndGroups(t *testing.T) {
 		f.t.Logf("the deletion took %v of simulated time", time.Since(began))
 		f.expect(0, "topic list --deleted", uid)
 		f.expect(3, "topic undelete other", "no such deletion", "topic list --deleted")
-		out := f.expect(0, "topic undelete t", "2 consumer groups")
+		f.expect(0, "topic undelete t", "2 consumer groups")
 		f.requireNumbered(300)
 		f.requireLosses(0)
-		shift := f.findOffset(0, earliest)
-		if got := f.showGroup("kafka"); got != fmt.Sprintf("0@%d,1@%d", shift+5, shift+7) ||
-			!strings.Contains(out, fmt.Sprintf("moved up by %d:", shift)) {
-			f.t.Fatalf("the topic starts at %d, and the group is at %s:\n%s", shift, got, out)
+		if got, want := f.showGroup("kafka"), "0@5,1@7"; got != want {
+			f.t.Fatalf("the group is at %s, want %s", got, want)
 		}
 		f.expect(0, "group describe t native", "no records are waiting")
 
@@ -176,7 +179,7 @@ func TestUndeleteReturnsRecordsAndGroups(t *testing.T) {
 func TestUndeleteReturnsWhatWasAcknowledgedBeforeTheDeletion(t *testing.T) {
 	inv.Covers(t, "INV-B4")
 	skipIfShort(t)
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		l, sdk := f.newLedger(topic, 2, ""), f.newClient()
 		f.awaitClaims()
 		l.writeRounds(2)

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -226,7 +225,7 @@ func TestCursorOfAnotherHistoryIsRefusedAfterAnUndelete(t *testing.T) {
 
 func TestCursorGetsAGapForRecordsThatAnUndeleteLacks(t *testing.T) {
 	inv.Covers(t, "INV-B11")
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createChat()
 		f.writeChat(topic, "one")
 		f.flush()
@@ -234,7 +233,7 @@ func TestCursorGetsAGapForRecordsThatAnUndeleteLacks(t *testing.T) {
 		f.run("tiering", "pause")
 		f.writeChat(topic, "two three")
 		beyond := f.saveChatCursors(topic)
-		f.deleteWithin(time.Second, "tiering is paused")
+		f.deleteUnflushed()
 		f.run("tiering", "resume")
 		f.expect(7, "topic undelete t", "get a gap")
 		f.writeChat(topic, "four five six") // more than were lost, so that a reused offset would skip some

@@ -53,14 +53,18 @@ func (f *fixture) requireLosses(n int) {
 
 func TestUndeleteReportsTheLossOfOpenSegments(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createNumbered(10, "")
+		f.expect(0, "group reset t kafka --to 0@2,1@3")
 		f.flush()
 		f.sendWithKafka(numbered(10, 20, 2))
-		f.run("tiering", "pause")
-		f.deleteWithin(time.Second, "tiering is paused")
-		f.run("tiering", "resume")
-		f.expect(7, "topic undelete t", "newest records can be missing", "get a gap")
+		f.deleteUnflushed()
+		out := f.expect(7, "topic undelete t", "newest records can be missing", "get a gap")
+		shift := f.findOffset(0, earliest)
+		if got := f.showGroup("kafka"); got != fmt.Sprintf("0@%d,1@%d", shift+2, shift+3) ||
+			!strings.Contains(out, fmt.Sprintf("moved up by %d:", shift)) {
+			f.t.Fatalf("the topic starts at %d, and the group is at %s:\n%s", shift, got, out)
+		}
 		f.expect(7, "topic undelete t", "newest records can be missing", "already undeleted")
 		f.sendWithKafka(numbered(10, 30, 2))
 		f.requireNumbered(30)
@@ -71,9 +75,9 @@ func TestUndeleteReportsTheLossOfOpenSegments(t *testing.T) {
 	})
 }
 
-func TestUndeleteReportsWritesDuringAFinishedFlush(t *testing.T) {
+func TestUndeleteReportsWritesAfterTheLastFlush(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createNumbered(10, "")
 		ctx, stop := context.WithCancel(f.ctx)
 		defer stop()
@@ -84,7 +88,8 @@ func TestUndeleteReportsWritesDuringAFinishedFlush(t *testing.T) {
 				f.Sleep(time.Millisecond)
 			}
 		})
-		f.deleteFlushed(topic)
+		f.flush()
+		f.deleteUnflushed()
 		stop()
 		writer.Wait()
 		f.expect(7, "topic undelete t", "newest records can be missing")
@@ -94,7 +99,7 @@ func TestUndeleteReportsWritesDuringAFinishedFlush(t *testing.T) {
 
 func TestDeletionSkipsABucketThatIsKnownToFail(t *testing.T) {
 	skipIfShort(t)
-	simulate(t, withoutDrains, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createNumbered(10, "")
 		f.flush()
 		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Denied403})
@@ -104,8 +109,9 @@ func TestDeletionSkipsABucketThatIsKnownToFail(t *testing.T) {
 		f.Sleep(80 * time.Second)
 		f.deleteWithin(time.Second, "the bucket is failing")
 		f.Cluster.Bucket.Heal()
-		f.expect(7, "topic undelete t", "it was never uploaded")
-		f.requireNumbered(10)
+		f.until("the drain has ended", func() bool { return !f.isDraining() })
+		f.expect(0, "topic undelete t")
+		f.requireNumbered(20)
 	})
 }
 
@@ -365,18 +371,21 @@ func TestResetByAKafkaToolLogsItsUndoCommand(t *testing.T) {
 
 func TestTopicThatWasNeverCopiedCanBeUndeletedAgain(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	withoutAdoptions := undeletable
-	withoutAdoptions.level = storage.LevelAdoptionJob - 1
-	simulate(t, withoutAdoptions, func(f *fixture) {
-		f.createNumbered(20, "")
+	simulate(t, undeletable, func(f *fixture) {
+		uid := f.createNumbered(20, "")
+		f.flush()
+		// Each undeleted topic keeps borrowing the objects, because it cannot write its own.
+		f.Cluster.Bucket.Inject(memstore.Fault{
+			Kind: memstore.Internal500, Op: memstore.Put, Prefix: strings.TrimSuffix(f.formatPrefixOf(uid), uid+"/"),
+		})
 		for range 3 {
-			f.deleteFlushed(topic)
+			f.deleteUnflushed()
 			f.run("sweep")
 			call(f, f.admin().UndeleteTopic, &v1.UndeleteTopicRequest{Name: topic})
 			f.sweepAfterGrace()
 			f.requireNumbered(20)
 		}
-		f.deleteFlushed(topic)
+		f.deleteUnflushed()
 		f.sweepAfterGrace()
 		for _, key := range f.listKeys() {
 			if strings.HasSuffix(key, ".seg") {

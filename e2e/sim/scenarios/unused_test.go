@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 func TestRestoreReplacesATopicThatHasNeverHeldARecord(t *testing.T) {
@@ -47,31 +46,28 @@ func TestRestoreReplacesATopicThatHasNeverHeldARecord(t *testing.T) {
 func TestRestoreKeepsATopicThatItCannotReplace(t *testing.T) {
 	inv.Covers(t, "INV-F2")
 	for name, c := range map[string]struct {
-		level   storage.Level
 		create  string
 		use     func(*fixture)
 		records int
 		why     string
 	}{
-		"open record": {0, "2", func(f *fixture) { f.sendWithKafka(numbered(0, 1, 2)) }, 1, "another topic named t"},
-		"trimmed": {0, "2", func(f *fixture) {
+		"open record": {"2", func(f *fixture) { f.sendWithKafka(numbered(0, 1, 2)) }, 1, "another topic named t"},
+		"trimmed": {"2", func(f *fixture) {
 			f.sendWithKafka(numbered(0, 1, 2))
 			f.expect(0, "topic trim t --all --yes")
 		}, 0, "another topic named t"},
-		"consumed": {0, "2", func(f *fixture) {
+		"consumed": {"2", func(f *fixture) {
 			assigned := make(chan struct{})
 			f.newKafka(kgo.ConsumerGroup("g"), kgo.ConsumeTopics(topic), kgo.OnPartitionsAssigned(
 				func(context.Context, *kgo.Client, map[string][]int32) { close(assigned) }))
 			<-assigned
 		}, 0, "the Kafka group g consumes"},
-		"other partitions": {0, "3", func(*fixture) {}, 0, "with 3 Kafka partitions instead of 2"},
-		"older level":      {storage.LevelReplacedTopics - 1, "2", func(*fixture) {}, 0, "another topic named t"},
+		"other partitions": {"3", func(*fixture) {}, 0, "with 3 Kafka partitions instead of 2"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cluster := setup{brokers: 1, bucket: true, level: c.level}
-			simulate(t, cluster, func(f *fixture) {
+			simulate(t, oneTiered, func(f *fixture) {
 				from := f.loseNumbered(10)
-				n := f.newCluster(cluster)
+				n := f.newCluster(oneTiered)
 				n.expect(0, "topic create t --kafka-partitions "+c.create)
 				c.use(n)
 				n.expect(exitPartly, "restore --yes --from "+from, "it will NOT be restored while", c.why)

@@ -3,14 +3,12 @@ package scenarios
 import (
 	"bytes"
 	"maps"
-	"strings"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/batch/compression/compressiontest"
 )
@@ -67,20 +65,6 @@ func (m *mirrored) copyVerbatim(records uint32) error {
 		m.t.Fatalf("got %v, want no errors", res)
 	}
 	return err
-}
-
-// Older brokers may still join, so the broker cannot rely on the copier's own check.
-func TestMirrorAcceptsVerbatimBatchesOnlyAtTheirLevel(t *testing.T) {
-	inv.Covers(t, "INV-O8")
-	simulate(t, setup{brokers: 1, level: storage.LevelVerbatimBatches - 1}, func(f *fixture) {
-		m := f.createMirror(0)
-		if err := m.copyVerbatim(30); err == nil || !strings.Contains(err.Error(), "level 22") {
-			f.t.Fatalf("got %v, want an error that names the level", err)
-		}
-		call(f, f.admin().RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelVerbatimBatches)})
-		f.must(m.copyVerbatim(30))
-		m.requireCount(30)
-	})
 }
 
 func TestVerbatimBatchOfAMirrorKeepsItsTimesUnderLogAppendTime(t *testing.T) {

@@ -22,7 +22,8 @@ type ClusterConfig struct {
 	Brokers int
 	// Zones are assigned to these brokers in turn. Default: none.
 	Zones []string
-	// Level is the initial feature level. Default storage.CurrentLevel.
+	// Level is the initial feature level. Default storage.CurrentLevel. The first broker raises a
+	// level below storage.FloorLevel.
 	Level storage.Level
 	// Key, if set, is the default credential of SDK clients and commands.
 	Key string
