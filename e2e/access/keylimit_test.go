@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -105,6 +106,29 @@ func TestLimitedTokenReadsOnlyItsKeys(t *testing.T) {
 		status, body := c.get(c.Brokers[0].URL()+"/v1/topics/"+path, prefix)
 		if status != want || (status == http.StatusOK && !strings.Contains(body, `"ann/1"`)) {
 			t.Errorf("%s: got %d %s, want status %d, and the key ann/1 after a success", path, status, body, want)
+		}
+	}
+}
+
+func TestReadKeysIsASpellingOfKeys(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	c.addTopics("shop.a")
+	topics, key := []string{"shop.a"}, textPayload("ann")
+	short := &v1.ReadKeys{Topics: topics, Keys: &v1.ReadKeys_Key{Key: key}}
+	long := &v1.TokenKeys{Read: &v1.KeySet{Topics: topics, Keys: []*v1.Payload{key}}}
+	for _, req := range []*v1.CreateTokenRequest{{ReadKeys: short}, {Keys: long}} {
+		holder := c.as(asAdmin(c, caller.CreateToken, req).GetToken(), 0)
+		me, err := holder.WhoAmI(t.Context(), &v1.WhoAmIRequest{})
+		if err != nil || !proto.Equal(me.GetKeys(), long) || !proto.Equal(me.GetReadKeys(), short) {
+			t.Errorf("%v: got %v, %v, want both spellings", req, me, err)
+		}
+		for _, err := range []error{
+			failure(holder.DescribeTopic(t.Context(), &v1.DescribeTopicRequest{Name: "shop.a"})),
+			failure(holder.GetTopicStats(t.Context(), &v1.GetTopicStatsRequest{Topics: topics})),
+			failure(holder.ListTopics(t.Context(), &v1.ListTopicsRequest{})),
+		} {
+			wantCode(t, err, connect.CodePermissionDenied)
 		}
 	}
 }

@@ -46,22 +46,10 @@ type Token struct {
 	Expires storage.Time
 	Subject string
 	Scope   Grants
-	// At most one of these is set. KeyLimit limits the records that the token can read, and needs
-	// storage.LevelKeyLimits. Keys also limits those that it can write, and needs
-	// storage.LevelKeyScopes.
-	KeyLimit *KeyLimit
-	Keys     *KeyScope
+	// Keys limits the records that the token can read and write. It is nil if there is no limit.
+	Keys *KeyScope
 	// AfterRevocation is the result of State.FindRevocation for the token's user and subject.
 	AfterRevocation storage.Time
-}
-
-// Level returns the feature level from which all brokers understand the token.
-func (t Token) Level() storage.Level {
-	return max(
-		t.Scope.GroupsLevel(),
-		storage.LevelIf(t.KeyLimit != nil, storage.LevelKeyLimits),
-		storage.LevelIf(t.Keys != nil, storage.LevelKeyScopes),
-	)
 }
 
 // Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.
@@ -81,14 +69,10 @@ func (t Token) Sign(secret Secret) (string, error) {
 	m := &intrav1.TokenClaims{Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject}
 	m.AfterRevocation = int64(t.AfterRevocation)
 	advice := "request fewer grants"
-	switch l := t.KeyLimit; {
-	case t.Keys != nil:
+	if t.Keys != nil {
 		m.KeyScope = &intrav1.KeyScopeClaims{Grants: t.Scope.records(), Keys: t.Keys.encode()}
 		advice = "name fewer or shorter keys, or a prefix"
-	case l != nil:
-		m.KeyLimit = &intrav1.KeyLimitClaims{Grants: t.Scope.records(), Key: l.Key, Prefix: l.Prefix}
-		advice += " or a shorter key"
-	default:
+	} else {
 		m.Grants = t.Scope.records()
 	}
 	claims, err := proto.Marshal(m)
@@ -126,12 +110,12 @@ func ProveToken(text string, secret Secret) (*Proof, error) {
 		Kind: ByToken, Key: KeyHash(claims.Key), Expires: storage.Time(claims.Expires), Subject: claims.Subject,
 		scope: grantsOf(claims.Grants), secret: secret, afterRevocation: storage.Time(claims.AfterRevocation),
 	}
+	// A broker of the previous release signs a single key or prefix in this form.
 	if l := claims.KeyLimit; l != nil {
-		p.scope, p.KeyLimit = grantsOf(l.Grants), &KeyLimit{Key: l.Key, Prefix: l.Prefix}
-		p.Keys = &KeyScope{Read: KeySet{*p.KeyLimit}}
+		p.scope, p.Keys = grantsOf(l.Grants), &KeyScope{Read: KeySet{{Key: l.Key, Prefix: l.Prefix}}}
 	}
 	if s := claims.KeyScope; s != nil {
-		p.scope, p.KeyLimit = grantsOf(s.Grants), nil
+		p.scope = grantsOf(s.Grants)
 		if p.Keys, ok = decodeKeyScope(s.Keys); !ok {
 			return nil, errMalformedToken
 		}

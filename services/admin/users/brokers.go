@@ -143,10 +143,6 @@ func (s *Service) GetAccessStatus(
 		})
 	st := s.deps.ControlPlane.CachedState()
 	out.Mode, out.Warnings = v1.AccessMode(st.Access.Mode()), findWeaknesses(reports)
-	if st.Level < storage.LevelAccessControl {
-		out.Warnings = append(out.Warnings, fmt.Sprintf("users and modes need feature level %d: upgrade all brokers, "+
-			"then run `malachi cluster level %[1]d`", storage.LevelAccessControl))
-	}
 	out.Warnings = append(out.Warnings, findIgnoredCertificates(&st.Access, reports)...)
 	out.Denials, out.Keys = mergeReports(reports, st.Access.Mode())
 	return out, nil

@@ -40,9 +40,6 @@ func (s *Service) RunSealing(ctx context.Context) {
 // as there is room. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (s *Service) StoreSealingKeys(ctx context.Context) error {
 	st := s.deps.ControlPlane.CachedState()
-	if st.Level < storage.LevelSealedUsers {
-		return nil
-	}
 	for _, k := range s.deps.Gate.ListSealingKeys(st.Cluster) {
 		if slices.Contains(st.SealingKeys, k) {
 			continue

@@ -23,9 +23,6 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkLevel(ctx, token.Level()); err != nil {
-		return nil, err
-	}
 	if req.GetAllGrants() == (len(token.Scope) > 0) {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "give the token either some grants, or all_grants")
 	}
@@ -76,9 +73,6 @@ func (s *Service) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectReques
 		// An admin usually means the tokens of an application, and would revoke nothing.
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "an admin must name the user whose keys have created "+
 			"the tokens, in the field user or with --user; your own user is %s", access.Quote(c.Name()))
-	}
-	if err := s.checkLevel(ctx, storage.LevelSubjectRevocations); err != nil {
-		return nil, err
 	}
 	if fault := s.deps.ClockFault(); fault != "" { // a time that is far ahead would end other revocations
 		return nil, fmt.Errorf("this broker's clock may be wrong (%s): revoke at another broker: %w",

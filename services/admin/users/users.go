@@ -21,7 +21,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/api/rpc"
-	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -84,9 +83,10 @@ func New(cfg Config, deps Deps) *Service {
 
 // WhoAmI describes the caller.
 func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
-	c := gate.Caller(ctx)
+	c, state := gate.Caller(ctx), s.deps.ControlPlane.CachedState()
 	out := &v1.WhoAmIResponse{
-		Mode:       v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
+		Level:      uint32(state.Level),
+		Mode:       v1.AccessMode(state.Access.Mode()),
 		Credential: v1.WhoAmIResponse_Credential(c.Kind),
 		Grants:     gate.GrantsToProto(c.Grants()),
 		Subject:    c.Subject,
@@ -106,7 +106,7 @@ func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmI
 		out.Users = append(out.Users, u.Name)
 	}
 	var policies []string
-	for _, p := range s.deps.ControlPlane.CachedState().Policies {
+	for _, p := range state.Policies {
 		policies = append(policies, p.Name)
 	}
 	out.Permissions = gate.ListPermissions(c, access.Mode(out.Mode), req, policies)
@@ -122,11 +122,6 @@ func earlier(a, b storage.Time) storage.Time {
 		return a + b
 	}
 	return min(a, b)
-}
-
-// checkLevel fails if the cluster is below a feature level. It needs a quorum only to fail.
-func (s *Service) checkLevel(ctx context.Context, needs storage.Level) error {
-	return controlplane.CheckLevel(ctx, needs, s.deps.ControlPlane.CachedState(), s.deps.ControlPlane.ReadState)
 }
 
 // change is ControlPlane.ChangeAccess, and gives the cluster its token secret with the first one.
@@ -158,10 +153,7 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 		old := st.User(user.Name)
 		keepOmitted(user, old, req.GetUser())
 		user.Plain = plain // an earlier attempt may have chosen another
-		// The change has just read the level.
-		if s.deps.ControlPlane.CachedState().Level >= storage.LevelPlainPassword {
-			user.Plain = user.ChoosePlain(old)
-		}
+		user.Plain = user.ChoosePlain(old)
 		if old != nil && old.Equal(user) {
 			// If this is a retry, the first attempt may have revoked something.
 			revokes = revokes || (req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version)

@@ -73,14 +73,14 @@ func (s *subjectStreams) release(who subject, count int) {
 	}
 }
 
-// isEventStream leaves out Subscribe and Fetch, unless the token is of a kind that 0.7.0 did not
-// have. Those RPCs were released without a limit.
+// isEventStream includes Subscribe and Fetch only for a token that is limited to some keys. Its
+// holder is typically one of many visitors, whereas other tokens can belong to a busy backend.
 func (p *pass) isEventStream() bool {
 	switch p.call.Route {
 	case eventsRoute, api.FeedServiceFollowProcedure:
 		return true
 	case api.FetchServiceSubscribeProcedure, api.FetchServiceFetchProcedure:
-		return p.caller.HasKeyScope()
+		return p.caller.Keys != nil
 	}
 	return false
 }

@@ -30,7 +30,8 @@ func (w *world) signFeedToken(edit func(*access.Token)) string {
 	_, hash := keyOf("u")
 	token := access.Token{
 		Key: hash, Expires: storage.Time(time.Now().Add(time.Hour).UnixNano()), Subject: "ann",
-		Scope: user("u", access.Limits{}, access.Read).Put.Grants, KeyLimit: &access.KeyLimit{Key: []byte("a")},
+		Scope: user("u", access.Limits{}, access.Read).Put.Grants,
+		Keys:  &access.KeyScope{Read: access.KeySet{{Key: []byte("a")}}},
 	}
 	if edit != nil {
 		edit(&token)
@@ -68,7 +69,7 @@ func TestURLMayHaveOnlyATokenThatReadsKeys(t *testing.T) {
 			w.want(err, 0)
 			for _, credential := range []string{
 				key, "a.jwt.token",
-				w.signFeedToken(func(t *access.Token) { t.KeyLimit = nil }),
+				w.signFeedToken(func(t *access.Token) { t.Keys = nil }),
 				w.signFeedToken(func(t *access.Token) { t.Scope = owner.Put.Grants }),
 			} {
 				_, _, err := w.openFeed(credential)
@@ -209,9 +210,16 @@ func TestEventStreamsAreLimitedForEachSubject(t *testing.T) {
 		if err := open("ann", 0); detailOf(err).GetMetadata()["limit"] != "event_streams" || !rpc.Retryable(err) {
 			t.Errorf("beyond the limit: %v", err)
 		}
-		subscribe := callOf("", api.FetchServiceSubscribeProcedure)
-		subscribe.Header = http.Header{"Authorization": {"Bearer " + w.signFeedToken(nil)}}
-		_, ticket, err := w.begin(subscribe, feedFunc(nil).Request(), 0)
+		// Subscribe counts only for a token that is limited to some keys.
+		subscribe := func(edit func(*access.Token)) (*admission.Ticket, error) {
+			call := callOf("", api.FetchServiceSubscribeProcedure)
+			call.Header = http.Header{"Authorization": {"Bearer " + w.signFeedToken(edit)}}
+			_, ticket, err := w.begin(call, feedFunc(nil).Request(), 0)
+			return ticket, err
+		}
+		_, err := subscribe(nil)
+		w.want(err, v1.Reason_OVERLOADED)
+		ticket, err := subscribe(func(t *access.Token) { t.Keys = nil })
 		w.want(err, 0)
 
 		for _, ticket := range append(tickets, ticket) {

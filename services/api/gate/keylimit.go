@@ -33,7 +33,7 @@ func (p *pass) checkKeys() (err error) {
 		return nil
 	case p.rule.flow == reads:
 		err = checkReadKeys(c.Keys.Read, p.call.Route, p.request)
-	case (c.HasKeyScope() || p.rule.flow == writes) && !keyedRoutes[p.call.Route]:
+	case !keyedRoutes[p.call.Route]:
 		err = &access.Denial{Cause: access.NotPermitted, Text: "the token is limited to some keys, so it can only " +
 			"read their records, and write them with Produce or the route /v1/topics/TOPIC/records"}
 	}

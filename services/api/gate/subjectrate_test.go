@@ -18,7 +18,7 @@ func (w *world) callAsSubject(subject string) admission.Call {
 	call := callOf("u", api.ProduceServiceProduceProcedure)
 	token := w.signFeedToken(func(t *access.Token) {
 		t.Subject, t.Scope = subject, user("u", access.Limits{}, access.Write).Put.Grants
-		t.KeyLimit, t.Keys = nil, &access.KeyScope{Write: access.KeySet{{Key: []byte(subject)}}}
+		t.Keys = &access.KeyScope{Write: access.KeySet{{Key: []byte(subject)}}}
 	})
 	call.Header.(http.Header).Set("Authorization", "Bearer "+token)
 	return call

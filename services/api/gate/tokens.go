@@ -40,11 +40,7 @@ func ParseTokenScope(req *v1.CreateTokenRequest) (t access.Token, err error) {
 	if scope.Write, err = parseKeySet(keys.GetWrite()); err != nil {
 		return t, err
 	}
-	if single != nil {
-		t.KeyLimit = &scope.Read[0]
-	} else {
-		t.Keys = scope
-	}
+	t.Keys = scope
 	t.Scope, err = ParseGrants(&v1.Grants{Read: keys.GetRead().GetTopics(), Write: keys.GetWrite().GetTopics()})
 	return t, err
 }
@@ -78,21 +74,22 @@ func parseKeySet(m *v1.KeySet) (set access.KeySet, _ error) {
 	return set, nil
 }
 
-// KeysToProto describes the keys of a caller's token, in the form in which it was requested. Both
-// results are nil if it has no limit.
+// KeysToProto describes the keys of a caller's token, also in the short form if they fit it. Both
+// results are nil if the token has no limit.
 func KeysToProto(c access.Caller) (*v1.ReadKeys, *v1.TokenKeys) {
 	if c.Keys == nil {
 		return nil, nil
 	}
 	grants := GrantsToProto(c.Grants())
 	read := keySetToProto(grants.GetRead(), c.Keys.Read)
+	keys := &v1.TokenKeys{Read: read, Write: keySetToProto(grants.GetWrite(), c.Keys.Write)}
 	switch {
-	case c.KeyLimit == nil:
-		return nil, &v1.TokenKeys{Read: read, Write: keySetToProto(grants.GetWrite(), c.Keys.Write)}
-	case c.KeyLimit.Prefix:
-		return &v1.ReadKeys{Topics: read.Topics, Keys: &v1.ReadKeys_KeyPrefix{KeyPrefix: read.KeyPrefixes[0]}}, nil
+	case len(c.Keys.Read) != 1 || len(c.Keys.Write) > 0:
+		return nil, keys
+	case c.Keys.Read[0].Prefix:
+		return &v1.ReadKeys{Topics: read.Topics, Keys: &v1.ReadKeys_KeyPrefix{KeyPrefix: read.KeyPrefixes[0]}}, keys
 	}
-	return &v1.ReadKeys{Topics: read.Topics, Keys: &v1.ReadKeys_Key{Key: read.Keys[0]}}, nil
+	return &v1.ReadKeys{Topics: read.Topics, Keys: &v1.ReadKeys_Key{Key: read.Keys[0]}}, keys
 }
 
 func keySetToProto(topics []string, set access.KeySet) *v1.KeySet {

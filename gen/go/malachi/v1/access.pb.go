@@ -1336,7 +1336,9 @@ type WhoAmIResponse struct {
 	// grants, although they limit it too. While the mode is ENFORCE, they need a credential.
 	DenyAcls []*Acl `protobuf:"bytes,15,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
 	// Set if the credential is a token that is limited to some record keys.
-	Keys          *TokenKeys `protobuf:"bytes,16,opt,name=keys,proto3" json:"keys,omitempty"`
+	Keys *TokenKeys `protobuf:"bytes,16,opt,name=keys,proto3" json:"keys,omitempty"`
+	// The cluster's feature level, which any caller may know. 0 if the broker does not report it.
+	Level         uint32 `protobuf:"varint,17,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1481,6 +1483,13 @@ func (x *WhoAmIResponse) GetKeys() *TokenKeys {
 		return x.Keys
 	}
 	return nil
+}
+
+func (x *WhoAmIResponse) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
 }
 
 // How to sign in with OIDC.
@@ -3169,7 +3178,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tSEE_GROUP\x10\x0f\x12\x0f\n" +
 	"\vRESET_GROUP\x10\x10\x12\x0f\n" +
 	"\vSEE_SCHEMAS\x10\x11\x12\x12\n" +
-	"\x0eCHANGE_SUBJECT\x10\x12\"\xf7\x05\n" +
+	"\x0eCHANGE_SUBJECT\x10\x12\"\x8d\x06\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -3190,7 +3199,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\x129\n" +
 	"\vpermissions\x18\x0e \x01(\v2\x17.malachi.v1.PermissionsR\vpermissions\x12,\n" +
 	"\tdeny_acls\x18\x0f \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\x12)\n" +
-	"\x04keys\x18\x10 \x01(\v2\x15.malachi.v1.TokenKeysR\x04keys\"W\n" +
+	"\x04keys\x18\x10 \x01(\v2\x15.malachi.v1.TokenKeysR\x04keys\x12\x14\n" +
+	"\x05level\x18\x11 \x01(\rR\x05level\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
