@@ -157,26 +157,19 @@ func (a *authorizer) confirmCluster(ctx context.Context) error {
 	if at := a.confirmed.Load(); a.trusted || (at != nil && time.Since(*at) < confirmationTTL) {
 		return nil
 	}
-	for _, procedure := range []string{
-		malachiv1connect.AccessServiceWhoAmIProcedure,
-		malachiv1connect.ProduceServiceGetRoutesProcedure, // for versions without WhoAmI
-	} {
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, a.base+procedure, strings.NewReader("{}"))
-		if err != nil {
-			return err
-		}
-		req.Header.Set("Content-Type", "application/json")
-		res, err := a.send(req)
-		if err != nil {
-			return err
-		}
-		_, err = io.Copy(io.Discard, io.LimitReader(res.Body, 64<<10)) // keeps the connection reusable
-		if err = errors.Join(err, res.Body.Close()); err != nil || res.Header.Get(codec.ClusterHeader) != "" {
-			return err
-		}
-		if res.StatusCode != http.StatusNotFound {
-			break
-		}
+	address := a.base + malachiv1connect.AccessServiceWhoAmIProcedure
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, address, strings.NewReader("{}"))
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	res, err := a.send(req)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(io.Discard, io.LimitReader(res.Body, 64<<10)) // keeps the connection reusable
+	if err = errors.Join(err, res.Body.Close()); err != nil || res.Header.Get(codec.ClusterHeader) != "" {
+		return err
 	}
 	return errUnconfirmed
 }

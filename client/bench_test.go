@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"path"
 	"runtime"
 	"sync/atomic"
 	"testing"
@@ -40,6 +41,9 @@ func (i *instant) RoundTrip(r *http.Request) (*http.Response, error) {
 		resp.Results = append(resp.Results, &malachiv1.ProduceResult{RecordCount: int32(h.Records), Index: int32(n)})
 	}
 	out, err := proto.Marshal(resp)
+	if path.Base(r.URL.Path) == "GetRoutes" {
+		out, err = proto.Marshal(&malachiv1.GetRoutesResponse{Level: floorLevel})
+	}
 	if err != nil {
 		return nil, err
 	}

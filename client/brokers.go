@@ -122,9 +122,6 @@ func (s *server) ping(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.WithValue(ctx, anonymousCall{}, true), timeout)
 	defer cancel()
 	_, err := s.access.WhoAmI(ctx, &malachiv1.WhoAmIRequest{})
-	if connect.CodeOf(err) == connect.CodeUnimplemented { // an older version, which rejects the empty topic name
-		_, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
-	}
 	return err
 }
 

@@ -63,8 +63,8 @@ func (c *Client) joinBundle(s *server, topicName string, p *pendingBatch) <-chan
 	s.bundler.mu.Lock()
 	defer s.bundler.mu.Unlock()
 	if !s.bundler.lastSucceeded {
-		// An empty bundle goes first. Earlier versions and proxies refuse the call in ways that
-		// look like an outage with an unknown outcome.
+		// An empty bundle goes first. Proxies can refuse the call in ways that look like an outage
+		// with an unknown outcome.
 		if now := time.Now(); now.After(s.bundler.pausedUntil) {
 			s.bundler.pausedUntil = now.Add(bundlePause)
 			c.start(func(ctx context.Context) { c.sendBundle(ctx, s, &bundle{}) })

@@ -1,5 +1,5 @@
 // Package client is Malachi's Go SDK. It produces records to topics and consumes them by opaque
-// cursor or in consumer groups.
+// cursor or in consumer groups. It refuses a cluster that is too old for it: see Client.CheckLevel.
 //
 // Create one Client and share it: it is safe for concurrent use. It owns its connections and one
 // goroutine per busy lane, and Close releases them. The client persists nothing, so a record is
@@ -11,7 +11,7 @@
 // lane. A lane is an idempotent producer for one part of the keyspace, with a random producer ID
 // and increasing sequence numbers. Records with the same key are stored in submission order, even
 // across retries. The next batch fills while one is in flight, and Config.Linger adds a further
-// wait. From feature level 21, a lane has up to eight large batches in flight.
+// wait. A lane has up to eight large batches in flight.
 //
 // The client retries temporary failures until Config.DeliveryTimeout, and brokers deduplicate these
 // retries. An error that matches ErrOutcomeUnknown means that the record may have been stored, so
@@ -125,7 +125,7 @@ type Config struct {
 	// keep their order until the range is merged.
 	KeylessInOrder bool
 	// FailWholeBatch makes a record that the topic's validation refuses fail all records of its
-	// batch, as with brokers before 0.6.0. By default, the records of other calls are resent.
+	// batch. By default, the records of other calls are resent.
 	FailWholeBatch bool
 	// Linger is how long a batch waits for more records after its first. With 0, a batch is sent as
 	// soon as its lane has none in flight.
@@ -282,6 +282,7 @@ type Client struct {
 	compact malachiv1connect.CompactionServiceClient
 	schemas malachiv1connect.SchemaServiceClient
 	keys    malachiv1connect.FetchServiceClient
+	routes  malachiv1connect.ProduceServiceClient
 	mirrors malachiv1connect.MirrorServiceClient
 
 	transactions malachiv1connect.TransactionServiceClient
@@ -300,7 +301,7 @@ type Client struct {
 
 	conditional   producerPool
 	transactional producerPool
-	level         atomic.Uint32
+	level         levelCheck
 
 	unobserved unobservedFailures
 	warnings   *warnings
@@ -348,6 +349,7 @@ func New(cfg Config) (*Client, error) {
 	c.mirrors = malachiv1connect.NewMirrorServiceClient(withFailover)
 	c.schemas = malachiv1connect.NewSchemaServiceClient(withFailover)
 	c.keys = malachiv1connect.NewFetchServiceClient(withFailover)
+	c.routes = malachiv1connect.NewProduceServiceClient(withFailover)
 	c.transactions = malachiv1connect.NewTransactionServiceClient(withFailover)
 	return c, nil
 }

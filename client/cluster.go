@@ -54,7 +54,7 @@ func (p *clusterPin) Do(req *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	got := res.Header.Get(codec.ClusterHeader)
-	if got == "" { // a proxy, a starting broker or an older version
+	if got == "" { // a proxy or a starting broker
 		return res, nil
 	}
 	if !named {

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // Condition is what ProduceIf expects of a key's last record. The zero value is IfAbsent.
@@ -78,7 +77,7 @@ func (c *Client) ProduceIf(
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer c.onClose(func() { cancel(ErrClosed) })()
-	if err := c.requireLevel(ctx, topic, storage.LevelConditionalAppends, "conditional appends"); err != nil {
+	if err := c.discoverBrokers(ctx, topic); err != nil || ctx.Err() != nil {
 		return nil, cmp.Or(explainCancel(ctx), err)
 	}
 	req := &malachiv1.ProduceIfRequest{Topic: topic, Condition: &malachiv1.ProduceIfRequest_IfAbsent{IfAbsent: true}}

@@ -14,7 +14,6 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/codec"
-	"github.com/malachilog/malachi/storage"
 )
 
 // conditionalFunc is a ConditionalService for requests with one record.
@@ -29,7 +28,6 @@ func (f conditionalFunc) ProduceIf(
 // openConditional returns a client whose ProduceIf calls go to handle, without a network.
 func openConditional(t *testing.T, handle conditionalFunc) *Client {
 	g, s := &fakeGroup{fake: newFake(0)}, connect.NewServer()
-	g.level = uint32(storage.LevelConditionalAppends)
 	malachiv1connect.RegisterProduceServiceHandler(s, g)
 	malachiv1connect.RegisterConditionalServiceHandler(s, handle)
 	connecthttp.Mount(&g.mux, s, connecthttp.WithCodecs(codec.New()))
@@ -105,26 +103,13 @@ func TestCanceledConditionalAppendIsUnknownAndUsesUpItsSequence(t *testing.T) {
 	}
 }
 
-func TestTombstonesWaitForTheirFeatureLevel(t *testing.T) {
+func TestInvalidTombstonesAndPartitionsAreNotSent(t *testing.T) {
 	f := newFake(0)
-	f.level = uint32(storage.LevelBatchV2) - 1
 	c := open(t, f.serve(t), nil)
-	r := Record{Key: []byte("k"), Tombstone: true}
-	if err := c.Produce(t.Context(), "t", r); !errors.Is(err, ErrConflict) || len(f.sent()) > 0 {
-		t.Errorf("below the level: %v", err)
-	}
-	f.set(func() { f.level = uint32(storage.LevelBatchV2) })
-	for _, bad := range []Record{{Key: r.Key, Value: r.Key, Tombstone: true}, {ToPartition: new(int32(-1))}} {
-		if err := c.Produce(t.Context(), "t", bad); !errors.Is(err, ErrInvalid) {
-			t.Errorf("%+v: got %v, want ErrInvalid", bad, err)
+	key := []byte("k")
+	for _, bad := range []Record{{Key: key, Value: key, Tombstone: true}, {ToPartition: new(int32(-1))}} {
+		if err := c.Produce(t.Context(), "t", bad); !errors.Is(err, ErrInvalid) || len(f.sent()) > 0 {
+			t.Errorf("%+v: got %v, want ErrInvalid before it is sent", bad, err)
 		}
-	}
-	for _, newer := range []Record{{Tombstone: true}, {ToPartition: new(int32(0))}} {
-		if err := c.Produce(t.Context(), "t", newer); !errors.Is(err, ErrConflict) {
-			t.Errorf("%+v: got %v, want ErrConflict", newer, err)
-		}
-	}
-	if err := c.Produce(t.Context(), "t", r); err != nil {
-		t.Errorf("after the upgrade: %v", err)
 	}
 }

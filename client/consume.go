@@ -302,9 +302,9 @@ func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) erro
 // may use its cache. That gets past an isolated minority.
 const freshAttempts = 3
 
-// discoverBrokers learns the other brokers' addresses, and the topic's uid, for
-// failover. It fails only if no broker is available:
-// the first page reports every other problem.
+// discoverBrokers learns the other brokers' addresses, and the topic's uid, for failover. It fails
+// only if no broker is available, or the cluster is too old: the next call reports every other
+// problem.
 func (c *Client) discoverBrokers(ctx context.Context, topic string) error {
 	if _, known := c.brokers.pin.topics.Load(topic); known {
 		return nil
@@ -327,13 +327,6 @@ type page struct {
 
 // The largest page that a broker allows.
 const maxPageRecords, maxPageBytes = 100_000, 12 << 20
-
-// isPageTooLarge reports whether a broker before 0.6.0 has refused maxPageBytes. During an upgrade,
-// it can get the call that follows the announcement of a newer broker.
-func isPageTooLarge(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	return ok && e.Metadata["limit"] == "max_bytes"
-}
 
 // choosePageSize returns the limits of a page. It never exceeds those of the application.
 func (c *Consumer) choosePageSize(large bool) (records, bytes int32) {
@@ -385,12 +378,8 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string, large bool) pag
 		}
 		hasProgress := len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetCursor() != cursor
 		switch {
-		case large && isPageTooLarge(err):
-			return c.fetchPage(ctx, cursor, false)
 		case err != nil:
-			return page{err: c.cfg.From.explainRefusal(err)}
-		case req.Decode && resp.GetDecoding() == nil:
-			return page{err: errNoDecoding("fetch")}
+			return page{err: err}
 		case resp.GetCursor() == "":
 			return page{
 				err: &Error{

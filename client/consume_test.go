@@ -382,20 +382,8 @@ func FuzzToken(f *testing.F) {
 	})
 }
 
-// An older broker must not be read from another position instead.
-func TestOffsetFailsAtABrokerThatDoesNotKnowIt(t *testing.T) {
+func TestMemberCannotStartAtAnOffset(t *testing.T) {
 	c := open(t, newFake(0).serve(t), nil)
-	fillTopic(t, c, 0, 3)
-	consumer, err := c.Consume("t", ConsumeConfig{From: AtOffset(0, 2), ExitAtEnd: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, err = range consumer.Records(t.Context()) {
-		break
-	}
-	if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "older than 0.5.0") {
-		t.Errorf("got %v", err)
-	}
 	if _, err := c.ConsumeGroup("t", "g", GroupConfig{From: AtOffset(0, 2)}); !errors.Is(err, ErrInvalid) {
 		t.Errorf("a member can start at an offset: %v", err)
 	}

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"slices"
@@ -48,14 +47,6 @@ func AtOffset(number int32, offset int64) Start {
 func (s Start) isOffset() bool {
 	_, ok := partition.ParseCursor(s.token)
 	return ok
-}
-
-// explainRefusal says why a broker has refused an offset as a cursor.
-func (s Start) explainRefusal(err error) error {
-	if e, ok := errors.AsType[*Error](err); ok && e.Reason == malachiv1.Reason_INVALID_CURSOR && s.isOffset() {
-		e.Message += "; a broker older than 0.5.0 does not accept PARTITION@OFFSET"
-	}
-	return err
 }
 
 // Broker cursors point between pages. A position within a page is the page's cursor plus the next

@@ -13,8 +13,7 @@ import (
 // discoverEvery is how often a client asks for the addresses of the brokers.
 const discoverEvery = time.Minute
 
-// discoverer learns the other brokers from any call. Brokers before 0.7.0 list them only in a
-// topic's routes.
+// discoverer learns the other brokers from any call.
 type discoverer struct {
 	next    connecthttp.HTTPClient
 	brokers *brokers

@@ -54,6 +54,7 @@ type fakeRange struct {
 type fake struct {
 	malachiv1connect.UnimplementedProduceServiceHandler
 	malachiv1connect.UnimplementedFetchServiceHandler
+	malachiv1connect.UnimplementedAccessServiceHandler
 
 	mu       sync.Mutex
 	ranges   []*fakeRange
@@ -79,9 +80,11 @@ type fake struct {
 	level    uint32
 }
 
+const floorLevel = uint32(storage.FloorLevel)
+
 func newFake(depth uint8) *fake {
 	f := &fake{seen: map[string][]byte{}, last: map[storage.ProducerID]uint64{}, flying: map[storage.ProducerID]bool{},
-		grown: make(chan struct{}), arrived: make(chan struct{}, 1000)}
+		grown: make(chan struct{}), arrived: make(chan struct{}, 1000), level: floorLevel}
 	for i := range uint32(1) << depth {
 		f.ranges = append(f.ranges, &fakeRange{slice: storage.Slice{Prefix: i, Depth: depth}})
 	}
@@ -121,6 +124,7 @@ func (f *fake) newHandler(t testing.TB, produce malachiv1connect.ProduceServiceH
 		malachiv1connect.RegisterBundleServiceHandler(s, bundles)
 	}
 	malachiv1connect.RegisterFetchServiceHandler(s, f)
+	malachiv1connect.RegisterAccessServiceHandler(s, f)
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, s, connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),
 		connecthttp.WithCompressors(),
@@ -203,6 +207,9 @@ func (f *fake) Produce(ctx context.Context, r *malachiv1.ProduceRequest) (*malac
 				Detail: &malachiv1.ErrorDetail{Reason: malachiv1.Reason_OVERLOADED}}}},
 		}, nil
 	}
+	if !f.hasPredecessor(r) {
+		return nil, detailed(connect.CodeFailedPrecondition, malachiv1.Reason_CONFLICT)
+	}
 	resp := &malachiv1.ProduceResponse{}
 	for i, b := range r.Batches {
 		res, err := f.apply(b)
@@ -223,6 +230,18 @@ func (f *fake) Produce(ctx context.Context, r *malachiv1.ProduceRequest) (*malac
 		resp.Results = nil
 	}
 	return resp, nil
+}
+
+// hasPredecessor reports whether the batch that a request follows is stored. A broker would wait
+// for it briefly.
+func (f *fake) hasPredecessor(r *malachiv1.ProduceRequest) bool {
+	if r.GetAfterSequence() == 0 {
+		return true
+	}
+	h, _ := batch.ParseHeader(r.Batches[0]) // apply reports a damaged batch
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.forget || f.last[h.Producer] >= r.GetAfterSequence()
 }
 
 func (f *fake) apply(b []byte) (*malachiv1.ProduceResult, error) {
@@ -277,14 +296,19 @@ func (f *fake) apply(b []byte) (*malachiv1.ProduceResult, error) {
 	return res, nil
 }
 
+// WhoAmI lets the client probe the fake.
+func (*fake) WhoAmI(context.Context, *malachiv1.WhoAmIRequest) (*malachiv1.WhoAmIResponse, error) {
+	return &malachiv1.WhoAmIResponse{}, nil
+}
+
 func (f *fake) GetRoutes(_ context.Context, r *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
 	if r.Topic != "t" {
 		return nil, detailed(connect.CodeNotFound, malachiv1.Reason_TOPIC_NOT_FOUND)
 	}
-	resp := &malachiv1.GetRoutesResponse{Servers: f.servers}
+	resp := &malachiv1.GetRoutesResponse{Servers: f.servers, RecordMaxBytes: MaxRecordBytes}
 	f.set(func() { resp.Level = f.level })
 	if r.ConfirmLimit {
-		f.set(func() { resp.RecordMaxBytes = f.maxBytes })
+		f.set(func() { resp.RecordMaxBytes = cmp.Or(f.maxBytes, MaxRecordBytes) })
 	}
 	for _, r := range f.ranges[:cmp.Or(f.before, len(f.ranges))] {
 		resp.Routes = append(resp.Routes, &malachiv1.Route{

@@ -67,8 +67,8 @@ func toStoredHeaders(headers []Header) (out []batch.RecordHeader) {
 	return out
 }
 
-// compile returns nil for the zero value. The client applies the result to all that it receives,
-// because a batch also holds other records, and older brokers ignore filters.
+// compile returns nil for the zero value. The client applies the result to the batches that it
+// receives, because they also hold other records.
 func (f *Filter) compile() (*filter.Filter, error) {
 	if f.IsZero() {
 		return nil, nil

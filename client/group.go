@@ -91,11 +91,6 @@ const (
 	// CommitAuto commits processed records periodically. A record is processed
 	// when the loop asks for the next one and its context has not ended.
 	CommitAuto CommitMode = iota
-	// CommitManual is CommitExplicit, except that Member.Commit after the loop also
-	// commits the record at which the loop stopped, even if it has failed.
-	//
-	// Deprecated: Use CommitExplicit.
-	CommitManual
 	// CommitExplicit commits when Member.Commit is called. A rebalance needs a commit,
 	// so it calls GroupConfig.BeforeCommit and commits. Without BeforeCommit it waits
 	// for up to a session; then the uncommitted records are redelivered.
@@ -192,7 +187,7 @@ func (c *Client) ResetGroup(
 		return nil, err
 	}
 	req := &malachiv1.ResetGroupRequest{Topic: topicName, Group: group, Force: r.Force, DryRun: r.DryRun}
-	if at.start != nil { // brokers before 0.8.0 turn it into a cursor only for a caller who may read
+	if at.start != nil {
 		req.To, err = &malachiv1.ResetGroupRequest_Start{Start: at.start}, c.discoverBrokers(ctx, topicName)
 	} else {
 		err = at.resolveStart(ctx, c.cfg.RequestTimeout)
@@ -203,7 +198,7 @@ func (c *Client) ResetGroup(
 	}
 	resp, err := c.groups.ResetGroup(ctx, req)
 	if err != nil {
-		return nil, r.To.explainRefusal(AsError("reset group", err))
+		return nil, AsError("reset group", err)
 	}
 	return resp, nil
 }
@@ -270,11 +265,10 @@ func (m *Member) Batches(ctx context.Context, cfg BatchConfig) iter.Seq2[[]Recor
 // called from any goroutine.
 func (m *Member) Stop() { m.stop() }
 
-// Commit commits the records yielded so far and returns when the group has
-// recorded them. Inside the loop that includes the latest record. After the
-// loop, the record at which it stopped is left out, except with CommitManual and
-// without a panic. An error of reason MEMBER_GONE means that the member has
-// lost its ranges and the records are redelivered.
+// Commit commits the records yielded so far and returns when the group has recorded them. Inside
+// the loop that includes the latest record. After the loop, the record at which it stopped is left
+// out. An error of reason MEMBER_GONE means that the member has lost its ranges and the records are
+// redelivered.
 func (m *Member) Commit(ctx context.Context) error { return m.commit(ctx, (*member.State).Acknowledge) }
 
 // CommitFinished is Commit for the records whose loop body has run to its end. It leaves out the

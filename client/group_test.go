@@ -124,7 +124,7 @@ func (g *fakeGroup) Poll(_ context.Context, r *malachiv1.PollRequest) (*malachiv
 func (g *fakeGroup) describeLocked() *malachiv1.Assignment {
 	return &malachiv1.Assignment{
 		Interrupted: g.interrupted, Generation: g.generation, Version: g.generation,
-		Ranges: []*malachiv1.AssignedRange{{}},
+		Ranges: []*malachiv1.AssignedRange{{Interrupted: g.interrupted}},
 	}
 }
 

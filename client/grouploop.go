@@ -10,8 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"connectrpc.com/connect/v2"
-
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/internal/pause"
@@ -265,9 +263,6 @@ func (l *groupLoop) runDelivery(m *membership, item member.Item, deliver func() 
 	outcome := member.Failed // stays so if it panics
 	defer m.updateState(func(s *member.State) { s.EndDelivery(outcome) })
 	outcome, err = deliver()
-	if outcome == member.Stopped && l.cfg.Commit == CommitExplicit { // the record may be why the loop was left
-		outcome = member.Failed
-	}
 	return err
 }
 
@@ -282,10 +277,7 @@ func yieldOnce[T any](ctx context.Context, yield func(T, error) bool, value T, d
 		var none T
 		yield(none, context.Cause(ctx))
 	}
-	if damage != nil {
-		return member.Failed, errLoopDone
-	}
-	return member.Stopped, errLoopDone
+	return member.Failed, errLoopDone // the value may be why the loop was left
 }
 
 func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
@@ -310,9 +302,6 @@ func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
 			shrink = func() { l.shareRanges(req, crowded, false) }
 		}
 		resp, err := m.sendPoll(ctx, req, shrink) // a large page may have timed out
-		if isPageTooLarge(err) {
-			resp, err = m.sendPoll(ctx, req, shrink)
-		}
 		return pollResult{from, resp, err}
 	})
 }
@@ -360,10 +349,6 @@ func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
 	if p.err != nil {
 		return p.err
 	}
-	if l.cfg.Until != (Start{}) && !p.resp.GetEndApplied() {
-		const text = "this broker cannot stop a consumer group at a position: upgrade the brokers"
-		return &Error{Op: "poll", Code: connect.CodeFailedPrecondition, Message: text}
-	}
 	page := p.resp.GetPage()
 	l.idlePolls++
 	if page.GetCursor() != p.req.Cursor {
@@ -373,7 +358,7 @@ func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
 	l.reportAssignment(p.resp.GetAssignment())
 	l.starved = !wasReady && l.page != nil && len(l.page.items) >= sharedPageRecords
 	l.page = l.reader.openPage(page)
-	l.page.orderRecords(page, p.resp.GetCanInterleave())
+	l.page.orderRecords(page)
 	m.updateState(func(s *member.State) {
 		s.AcceptPage(p.req, member.Page{
 			Cursor: page.GetCursor(), Generation: p.resp.GetAssignment().GetGeneration(),

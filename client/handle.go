@@ -55,8 +55,8 @@ type HandleConfig struct {
 // in the dead-letter topic and continues. If there is none, or
 // that write fails, it returns an error and leaves the record uncommitted.
 //
-// With a dead-letter topic and feature level 8, an attempt that ends the process or exceeds
-// WorkTimeout counts too, once the group has traced the crashes to the record.
+// With a dead-letter topic, an attempt that ends the process or exceeds WorkTimeout counts too,
+// once the group has traced the crashes to the record.
 func (m *Member) Handle(ctx context.Context, cfg HandleConfig, handler func(context.Context, Record) error) error {
 	cfg.MaxAttempts = cmp.Or(cfg.MaxAttempts, 3)
 	cfg.MinBackoff = cmp.Or(cfg.MinBackoff, min(100*time.Millisecond, cmp.Or(cfg.MaxBackoff, time.Hour)))

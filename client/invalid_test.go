@@ -49,7 +49,7 @@ func TestInvalidRecordFailsOnlyItsCall(t *testing.T) {
 		"one record":         {errors: []error{refuse("2-2")}, want: "ade"},
 		"two runs":           {errors: []error{refuse("2-2,4-99")}, want: "ad"},
 		"an incomplete list": {errors: []error{refuse("2-2"), refuse("2-2")}, want: "ad"},
-		"an older broker":    {errors: []error{refuse("")}},
+		"no list":            {errors: []error{refuse("")}},
 		"a lost request":     {errors: []error{lost, refuse("2-2")}, want: "ade"},
 		"a stored attempt":   {errors: []error{lost, withUnknownOutcome(refuse("2-2"))}},
 		"FailWholeBatch":     {errors: []error{refuse("2-2")}, whole: true},

@@ -95,7 +95,7 @@ func (l *lane) addRecord(r *Record, e entry) error {
 		return errLaneSplit
 	}
 	now := time.Now()
-	b := l.scratch.convertRecord(r, now, c.hasLevel(storage.LevelNulls))
+	b := l.scratch.convertRecord(r, now)
 	p := l.openBatch(now)
 	// The deadline of a batch counts from its newest record. An old batch takes no more records, or
 	// its first record would wait far longer than DeliveryTimeout.
@@ -363,7 +363,7 @@ func (l *lane) beginDelivery(ctx context.Context, p *pendingBatch) (*server, err
 	if to == nil {
 		to = l.topic.client.brokers.pick(l.index)
 	}
-	if l.mayPipeline(p) {
+	if l.isLarge(p) {
 		l.startChain(ctx, to, p)
 		// This recurses at most once, because the flight after a redirect is not direct.
 		if redirected := l.awaitFlight(ctx, p); redirected {

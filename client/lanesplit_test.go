@@ -32,7 +32,7 @@ type cuttingServer struct {
 }
 
 func (*cuttingServer) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
-	return &malachiv1.GetRoutesResponse{}, nil
+	return &malachiv1.GetRoutesResponse{Level: floorLevel}, nil
 }
 
 func (s *cuttingServer) Produce(_ context.Context, r *malachiv1.ProduceRequest) (*malachiv1.ProduceResponse, error) {
@@ -41,6 +41,9 @@ func (s *cuttingServer) Produce(_ context.Context, r *malachiv1.ProduceRequest) 
 	h, err := d.Open(r.Batches[0])
 	if err != nil || !d.Next(&rec) {
 		return nil, err
+	}
+	if r.GetAfterSequence() > 0 { // so that the order of arrival is that of storage
+		return nil, &Error{Reason: malachiv1.Reason_CONFLICT}
 	}
 	s.mu.Lock()
 	s.came = append(s.came, string(rec.Value))

@@ -1,8 +1,13 @@
 package client
 
+// This file keeps the client away from a cluster that is too old for it. Such a broker ignores the
+// fields that it does not know, so it could store a tombstone as an empty value, or skip a filter.
+
 import (
 	"context"
 	"fmt"
+	"slices"
+	"sync/atomic"
 
 	"connectrpc.com/connect/v2"
 
@@ -10,41 +15,84 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// hasLevel reports whether a broker has reported that the cluster has reached a feature level.
-func (c *Client) hasLevel(level storage.Level) bool { return storage.Level(c.level.Load()) >= level }
+// levelCheck remembers what brokers have said about the cluster's feature level.
+type levelCheck struct {
+	passed   atomic.Bool // final, because the level never falls
+	isHidden atomic.Bool // only the routes of a topic show the level to this caller
+}
 
-// requireLevel fails unless the cluster has reached a feature level. It asks again before it fails,
-// because the cluster may have been upgraded.
-func (c *Client) requireLevel(ctx context.Context, topic string, level storage.Level, feature string) error {
-	if c.hasLevel(level) {
+// check fails if a level that a broker has reported is too low. A failure is not remembered,
+// because the cluster may be upgraded.
+func (l *levelCheck) check(level uint32) error {
+	if storage.Level(level) >= storage.FloorLevel {
+		l.passed.Store(true)
+	}
+	if l.passed.Load() {
 		return nil
 	}
-	if _, err := c.fetchRoutes(ctx, topic); err != nil || c.hasLevel(level) {
+	return &Error{
+		Op: "check the feature level", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_CONFLICT,
+		Message: fmt.Sprintf("the cluster is too old for this client, which needs feature level %d: upgrade all "+
+			"brokers to 0.8.0 or later, and run `malachi cluster level %[1]d`", storage.FloorLevel),
+		local: true,
+	}
+}
+
+// CheckLevel fails with ErrConflict if the cluster is too old for this client. Producers and
+// consumers check that by themselves, whereas Admin and the other generated clients do not.
+//
+// topic is the topic that the caller is about to use, or empty. CheckLevel returns nil if the
+// caller may not know the level. If the broker is unavailable, it fails like a call of Admin. Once
+// it has succeeded, it normally makes no further call.
+func (c *Client) CheckLevel(ctx context.Context, topic string) error {
+	if c.level.passed.Load() {
+		return nil
+	}
+	var level uint32
+	var err error
+	if !c.level.isHidden.Load() {
+		level, err = c.readClusterLevel(ctx)
+	}
+	if err == nil && level == 0 {
+		c.level.isHidden.Store(true)
+		if topic == "" {
+			return nil
+		}
+		// Whoever may use a topic may get its routes.
+		var routes *malachiv1.GetRoutesResponse
+		routes, err = c.routes.GetRoutes(ctx, &malachiv1.GetRoutesRequest{Topic: topic})
+		level = routes.GetLevel()
+	}
+	if err != nil {
+		return keepTemporary(err)
+	}
+	return c.level.check(level)
+}
+
+// readClusterLevel returns 0 if the caller may not know the level. It avoids a call that it knows
+// to be denied, because the audit log would report that the caller lacks a grant.
+func (c *Client) readClusterLevel(ctx context.Context) (uint32, error) {
+	caller, err := c.access.WhoAmI(ctx, &malachiv1.WhoAmIRequest{})
+	if caller.GetLevel() > 0 || (err != nil && connect.CodeOf(err) != connect.CodeUnimplemented) {
+		return caller.GetLevel(), err
+	}
+	const view = malachiv1.Permissions_VIEW_CLUSTER
+	p := caller.GetPermissions()
+	mayView := slices.Contains(p.GetAllowed(), view) && !slices.Contains(p.GetAudited(), view)
+	if p != nil && !mayView {
+		return 0, nil
+	}
+	status, err := c.admin.GetClusterStatus(ctx, &malachiv1.GetClusterStatusRequest{
+		Page: &malachiv1.PageRequest{PageSize: 1},
+	})
+	return uint32(status.GetLevel()), keepTemporary(err)
+}
+
+// keepTemporary drops an error that a retry would not resolve. The caller's own call reports it, if
+// it matters.
+func keepTemporary(err error) error {
+	if err != nil && AsError("check the feature level", err).Temporary() {
 		return err
 	}
-	return &Error{
-		Op: "produce", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_CONFLICT,
-		Message: fmt.Sprintf("%s need feature level %d: upgrade the brokers, and run malachi cluster level %[2]d",
-			feature, level),
-	}
-}
-
-// requireFeatures fails unless the cluster can store a record.
-func (c *Client) requireFeatures(ctx context.Context, topic string, r *Record) error {
-	switch {
-	case r.ToPartition != nil:
-		return c.requireLevel(ctx, topic, storage.LevelPartitioners, "named partitions")
-	case r.Tombstone && r.Key == nil:
-		return c.requireLevel(ctx, topic, storage.LevelNulls, "tombstones without a key")
-	case r.Tombstone:
-		return c.requireLevel(ctx, topic, storage.LevelBatchV2, "tombstones")
-	}
 	return nil
-}
-
-// noteLevel records the level that a broker has reported. That of the cluster never falls.
-func (c *Client) noteLevel(level uint32) {
-	for known := c.level.Load(); known < level && !c.level.CompareAndSwap(known, level); {
-		known = c.level.Load()
-	}
 }

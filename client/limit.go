@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -25,8 +24,6 @@ func (t *topic) checkLimits(ctx context.Context, records []Record) error {
 
 // checkLimit refuses a large record that exceeds the limit of the topic. It asks again before it
 // does, because the limit may have been raised. Only the broker refuses other records.
-//
-// This also keeps large records away from older brokers, which would fail their whole batches.
 func (t *topic) checkLimit(ctx context.Context, r *Record) error {
 	if !isLarge(r) {
 		return nil
@@ -44,7 +41,7 @@ func (t *topic) checkLimit(ctx context.Context, r *Record) error {
 
 // noteLimit remembers and returns the limit that a broker has reported.
 func (t *topic) noteLimit(resp *malachiv1.GetRoutesResponse) batch.Limit {
-	limit := cmp.Or(batch.Limit(resp.GetRecordMaxBytes()), batch.DefaultLimit)
+	limit := batch.Limit(resp.GetRecordMaxBytes())
 	t.recordLimit.Store(int64(limit))
 	return limit
 }

@@ -105,8 +105,6 @@ func decodeAssignment(a *malachiv1.Assignment) member.Assignment {
 		Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
 		Suspects: map[storage.Slice]storage.Time{},
 	}
-	// Brokers before 0.7.0 do not say which range is interrupted.
-	suspectsAll := a.GetInterrupted() && !slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetInterrupted)
 	for _, r := range a.GetRanges() {
 		slice := decodeSlice(r.GetSlice())
 		out.Owned = append(out.Owned, slice)
@@ -116,7 +114,7 @@ func decodeAssignment(a *malachiv1.Assignment) member.Assignment {
 		}
 		if at := r.GetInterruptTime(); at != nil {
 			out.Suspects[slice] = storage.Time(at.AsTime().UnixNano())
-		} else if r.GetInterrupted() || suspectsAll {
+		} else if r.GetInterrupted() {
 			out.Suspects[slice] = math.MaxInt64
 		}
 	}

@@ -50,9 +50,8 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	return &pageReader{topic: c.topic, ids: c.cfg.IDs, filter: c.filter, batches: page.GetBatches()}
 }
 
-// orderRecords makes p read the page's records, from their ranges in turn if the broker allows it.
-// Without spans, only the whole page can be committed.
-func (p *pageReader) orderRecords(page *malachiv1.FetchResponse, canInterleave bool) {
+// orderRecords makes p read the page's records, from their ranges in turn.
+func (p *pageReader) orderRecords(page *malachiv1.FetchResponse) {
 	p.records = page.GetRecords()
 	p.items = make([]member.Item, len(p.records))
 	rest := p.items
@@ -63,13 +62,7 @@ func (p *pageReader) orderRecords(page *malachiv1.FetchResponse, canInterleave b
 			rest = rest[1:]
 		}
 	}
-	if canInterleave {
-		p.order = member.Interleave(p.items)
-		return
-	}
-	for i := range p.items {
-		p.order = append(p.order, i)
-	}
+	p.order = member.Interleave(p.items)
 }
 
 // readItem moves to the next item and reports whether there is one.

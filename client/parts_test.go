@@ -164,7 +164,7 @@ func TestOnlyFailedPartsAreRetried(t *testing.T) {
 type beforeTheSplit struct{ *cutting }
 
 func (beforeTheSplit) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
-	return &malachiv1.GetRoutesResponse{}, nil
+	return &malachiv1.GetRoutesResponse{Level: floorLevel}, nil
 }
 
 // One range stays blocked after a split. Its lane must still split, so that other keys progress.

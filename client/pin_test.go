@@ -15,7 +15,7 @@ type topicWithUID struct {
 }
 
 func (s topicWithUID) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
-	return &malachiv1.GetRoutesResponse{TopicUid: s.uid}, nil
+	return &malachiv1.GetRoutesResponse{TopicUid: s.uid, Level: floorLevel}, nil
 }
 
 func TestOnlyARestoredClusterIsFollowed(t *testing.T) {

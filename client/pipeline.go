@@ -6,7 +6,6 @@ import (
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // While a lane waits for a large batch, it sends the next large batches ahead, to the same broker.
@@ -66,12 +65,6 @@ type flight struct {
 // overlap, because they take turns among the lanes.
 func (l *lane) isLarge(p *pendingBatch) bool {
 	return p.filled || (!l.keyless && p.builder.Bytes() >= largeBatchBytes)
-}
-
-// mayPipeline reports whether a batch can have a flight. An older broker would ignore the
-// predecessor.
-func (l *lane) mayPipeline(p *pendingBatch) bool {
-	return l.isLarge(p) && l.topic.client.hasLevel(storage.LevelPipelining)
 }
 
 // startChain sends the oldest batch. If others may follow, they must all reach one broker.
@@ -215,7 +208,7 @@ func (l *lane) sealUnsent(oldest *pendingBatch) (previous, next *pendingBatch) {
 		}
 		// If the broker commits one batch at a time, more batches only lengthen its queue.
 		isDue := p.full || (l.overlaps && l.holds == 0 && time.Since(p.opened) >= l.topic.client.cfg.Linger)
-		if !isDue || !l.mayPipeline(p) {
+		if !isDue || !l.isLarge(p) {
 			break
 		}
 		if !p.full {

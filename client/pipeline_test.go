@@ -18,14 +18,12 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
 // distantServer is a broker with one range and one producer, behind a link that reorders requests.
 type distantServer struct {
 	malachiv1connect.ProduceServiceClient
-	level    storage.Level
 	faulty   bool
 	balanced bool // some requests reach a second broker
 
@@ -39,7 +37,7 @@ type distantServer struct {
 }
 
 func (s *distantServer) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
-	return &malachiv1.GetRoutesResponse{Level: uint32(s.level)}, nil
+	return &malachiv1.GetRoutesResponse{Level: floorLevel}, nil
 }
 
 // delay releases the lock for a while.
@@ -65,7 +63,7 @@ func (s *distantServer) Produce(ctx context.Context, r *malachiv1.ProduceRequest
 		s.refused[h.Sequence] = true
 		return nil, &Error{Reason: malachiv1.Reason_CONFLICT}
 	}
-	isEarly := func() bool { return s.level >= storage.LevelPipelining && s.chained[broker] < r.GetAfterSequence() }
+	isEarly := func() bool { return s.chained[broker] < r.GetAfterSequence() }
 	for i := 0; i == 0 || (i < 30 && isEarly()); i++ {
 		s.delay()
 		if ctx.Err() != nil {
@@ -132,23 +130,19 @@ func (s *distantServer) produceAll(t *testing.T, seed uint64) {
 func TestPipelinedLaneReportsExactlyWhatIsStored(t *testing.T) {
 	inv.Covers(t, "INV-P2", "INV-P9")
 	for seed := range uint64(40) {
-		s := &distantServer{level: storage.LevelPipelining, faulty: true}
+		s := &distantServer{faulty: true}
 		synctest.Test(t, func(t *testing.T) { s.produceAll(t, seed) })
 	}
 }
 
-func TestLanePipelinesOnlyIfBrokersKeepTheOrder(t *testing.T) {
-	for level, want := range map[storage.Level]int{
-		storage.LevelPipelining - 1: 1, storage.LevelPipelining: maxInFlight,
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			s := &distantServer{level: level}
-			s.produceAll(t, 1)
-			if s.most != want {
-				t.Errorf("level %d: %d batches were in flight, want %d", level, s.most, want)
-			}
-		})
-	}
+func TestLaneKeepsSeveralBatchesInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &distantServer{}
+		s.produceAll(t, 1)
+		if s.most != maxInFlight {
+			t.Errorf("%d batches were in flight, want %d", s.most, maxInFlight)
+		}
+	})
 }
 
 func TestWindowRarelyOpensIfBatchesAheadKeepFailing(t *testing.T) {
@@ -180,7 +174,7 @@ func TestWindowSoonReopensAfterAFailedPredecessor(t *testing.T) {
 
 func TestLoadBalancerStallsNoBatch(t *testing.T) {
 	for seed := range uint64(40) {
-		s := &distantServer{level: storage.LevelPipelining, balanced: true}
+		s := &distantServer{balanced: true}
 		synctest.Test(t, func(t *testing.T) { s.produceAll(t, seed) })
 		if s.stalls > 0 {
 			t.Errorf("seed %d: %d stalls", seed, s.stalls)
@@ -208,7 +202,6 @@ func TestLargeOpenBatchIsSentAheadOnlyIfCommitsOverlap(t *testing.T) {
 	}{{largeBatchBytes, true, 3}, {largeBatchBytes, false, 2}, {largeBatchBytes / 2, true, 2}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := &heldServer{results: make(chan *malachiv1.ProduceResult, 1)}
-			s.level = storage.LevelPipelining
 			client := open(t, "http://distant", func(*Config) {})
 			client.brokers.all = []*server{{produce: s}}
 			result := &malachiv1.ProduceResult{RecordCount: 1, Overlaps: c.overlaps}

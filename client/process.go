@@ -51,8 +51,8 @@ func (o *Output) AddDeadLetter(topic string, r Record, cause error) {
 
 // Process consumes, transforms and produces exactly once. It joins the group, calls handler for
 // each batch of records, and commits the handler's output and the group's position in one
-// transaction. It ends like Handle, and then leaves the group. It needs feature level 19, and the
-// grant write for each output topic.
+// transaction. It ends like Handle, and then leaves the group. It needs the grant write for each
+// output topic.
 //
 // A batch is never empty, and has at most one page and GroupConfig.MaxRecords records. The handler
 // can get a record again, but only one of its outputs is committed, so it should have no other

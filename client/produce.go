@@ -24,8 +24,8 @@ type Record struct {
 	// Headers keep their order and may repeat a key.
 	Headers []Header
 	// NullHeaders means that each header with a nil Value is null, which Kafka distinguishes from
-	// empty. Otherwise, and below feature level 16, nil is written as an empty value. A consumer
-	// sets it if the record has a null header.
+	// empty. Otherwise nil is written as an empty value. A consumer sets it if the record has a
+	// null header.
 	NullHeaders bool
 	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64
 	// of Unix nanoseconds.
@@ -35,8 +35,8 @@ type Record struct {
 	// ID identifies the record across redeliveries, and across a duplicate stored after the
 	// deduplication window. A consumer sets it only with ConsumeConfig.IDs. Produce ignores it.
 	ID string
-	// Tombstone marks the key as deleted. Value must be empty. Writing one needs feature level 11.
-	// Without a key, it is a null value that deletes nothing, and needs level 16.
+	// Tombstone marks the key as deleted. Value must be empty. Without a key, it is a null value
+	// that deletes nothing.
 	Tombstone bool
 	// EraseMarker is set by a consumer for the tombstone of an erasure. Delete your copies of the
 	// key's earlier records then. Produce ignores it.
@@ -50,7 +50,6 @@ type Record struct {
 	// ToPartition, if not nil, is the Kafka partition to write to, instead of the one that the
 	// topic's partitioner chooses. A tombstone then deletes its key only there. Records that name
 	// the same partition keep their order, but have none relative to those that name no partition.
-	// It needs feature level 16.
 	ToPartition *int32
 	// Decoded is set by SearchConfig.Decode if the key or the value names a schema. Produce ignores
 	// it, and so would store the JSON as plain text.
@@ -331,12 +330,17 @@ func (c *Client) getRoutes(ctx context.Context, req *malachiv1.GetRoutesRequest)
 		resp, err = s.produce.GetRoutes(ctx, req)
 		return err
 	})
-	if err == nil {
-		c.brokers.pin.topics.Store(req.GetTopic(), resp.GetTopicUid())
+	if err != nil {
+		return nil, err
 	}
-	c.noteLevel(resp.GetLevel())
+	// Producers and consumers get a topic's routes first, so this check precedes all their calls.
+	// Only a very old broker reports no level.
+	if err := c.level.check(resp.GetLevel()); err != nil {
+		return nil, err
+	}
+	c.brokers.pin.topics.Store(req.GetTopic(), resp.GetTopicUid())
 	c.brokers.addDiscovered(resp.GetServers())
-	return resp, err
+	return resp, nil
 }
 
 func (c *Client) fetchRoutes(ctx context.Context, topicName string) ([]*malachiv1.Route, error) {
@@ -365,9 +369,6 @@ func (ls *heldLanes) release() {
 // enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the
 // caller must release.
 func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
-	if err := t.client.requireFeatures(ctx, t.name, r); err != nil {
-		return err
-	}
 	tracer := t.client.cfg.Tracer
 	if tracer == nil {
 		return t.bufferRecord(ctx, r, e, held)
@@ -475,7 +476,7 @@ type scratch struct {
 
 // convertRecord returns r as a batch.Record, which is valid until the next call. Without
 // nulls, a null header value becomes empty.
-func (s *scratch) convertRecord(r *Record, now time.Time, nulls bool) batch.Record {
+func (s *scratch) convertRecord(r *Record, now time.Time) batch.Record {
 	t := r.Time
 	if t.IsZero() {
 		t = now
@@ -485,7 +486,7 @@ func (s *scratch) convertRecord(r *Record, now time.Time, nulls bool) batch.Reco
 		at := len(s.keys)
 		s.keys = append(s.keys, r.Headers[i].Key...) // earlier keys stay valid if this reallocates
 		s.headers = append(s.headers, batch.RecordHeader{
-			Key: s.keys[at:], Value: r.Headers[i].Value, Null: nulls && r.NullHeaders && r.Headers[i].Value == nil,
+			Key: s.keys[at:], Value: r.Headers[i].Value, Null: r.NullHeaders && r.Headers[i].Value == nil,
 		})
 	}
 	return batch.Record{

@@ -456,7 +456,7 @@ type fullServer struct {
 }
 
 func (*fullServer) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*malachiv1.GetRoutesResponse, error) {
-	return &malachiv1.GetRoutesResponse{}, nil
+	return &malachiv1.GetRoutesResponse{Level: floorLevel}, nil
 }
 
 func (f *fullServer) Produce(context.Context, *malachiv1.ProduceRequest) (*malachiv1.ProduceResponse, error) {

@@ -81,7 +81,6 @@ type slowBacklog struct {
 	malachiv1connect.FetchServiceClient
 	malachiv1connect.GroupServiceClient
 	firstSize int32 // of the first page; the others are full
-	isOld     bool  // it has the page limit of 0.5.0
 	link      chan struct{}
 	timeouts  atomic.Int32
 }
@@ -94,9 +93,6 @@ func (s *slowBacklog) GetCursor(context.Context, *malachiv1.GetCursorRequest) (*
 
 func (s *slowBacklog) Fetch(ctx context.Context, r *malachiv1.FetchRequest) (*malachiv1.FetchResponse, error) {
 	size, next := r.GetMaxBytes(), r.GetCursor()+"p"
-	if s.isOld && size > 8<<20 {
-		return nil, &Error{Reason: malachiv1.Reason_INVALID_ARGUMENT, Metadata: map[string]string{"limit": "max_bytes"}}
-	}
 	switch next {
 	case "p":
 		size = 0
@@ -134,9 +130,9 @@ func (s *slowBacklog) Heartbeat(context.Context, *malachiv1.HeartbeatRequest) (*
 }
 
 func TestBacklogIsReadOverALinkThatFitsOnePage(t *testing.T) {
-	for i, firstSize := range []int32{0, 128 << 10, 128 << 10} {
+	for _, firstSize := range []int32{0, 128 << 10} {
 		synctest.Test(t, func(t *testing.T) {
-			s := &slowBacklog{firstSize: firstSize, isOld: i == 2, link: make(chan struct{}, 1)}
+			s := &slowBacklog{firstSize: firstSize, link: make(chan struct{}, 1)}
 			c := open(t, "http://slow", func(*Config) {})
 			c.brokers.all = []*server{{fetch: s, groups: s, produce: &distantServer{}, access: pingTarget{}}}
 			consumer, _ := c.Consume("t", ConsumeConfig{ExitAtEnd: true})

@@ -22,7 +22,7 @@ type ResolvedKey struct {
 }
 
 // ResolveKey looks up a key in every encoding of a schema registry. It ignores the request's
-// encoding. It needs a broker of version 0.7.0, and fails like a call of Admin.
+// encoding, and fails like a call of Admin.
 func (c *Client) ResolveKey(ctx context.Context, req *malachiv1.ResolveKeyRequest) (ResolvedKey, error) {
 	req = proto.CloneOf(req)
 	req.Encoding = malachiv1.Encoding_DATA

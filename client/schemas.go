@@ -87,11 +87,6 @@ func (c *Consumer) applyDecode() {
 
 func (c *Consumer) decodes() bool { return c.filter != nil && c.filter.Decode != nil }
 
-// errNoDecoding is for a broker that has ignored decode, and so has searched the stored bytes.
-func errNoDecoding(op string) error {
-	return &Error{Op: op, Code: connect.CodeUnimplemented, Message: "records cannot be decoded", local: true}
-}
-
 func reportUndecoded(report *malachiv1.DecodeReport, to func(count int, reason string)) {
 	if report.GetFailed() > 0 && to != nil {
 		to(int(report.GetFailed()), report.GetReason())

@@ -58,7 +58,7 @@ func (c *Client) History(ctx context.Context, topic string, key []byte, cfg Hist
 				reader.reportGap(g)
 			}
 			for _, fetched := range p.GetRecords() {
-				if r := fromFetched(fetched); matchRecord(reader.filter, &r) && !yield(r) {
+				if !yield(fromFetched(fetched)) {
 					return nil
 				}
 			}
@@ -84,7 +84,7 @@ type SearchConfig struct {
 	OnProgress func(reached time.Time, scannedBytes int64)
 	// Decode has the broker replace keys and values in the wire format of a schema registry by
 	// JSON: see Record.Decoded. Filter.Contains searches that JSON, whereas Filter.Key and
-	// Filter.KeyPrefix match the stored bytes. The search fails if the broker is too old for it.
+	// Filter.KeyPrefix match the stored bytes.
 	Decode bool
 	// OnUndecoded is called on the loop's goroutine with the number of keys and values of a
 	// response that the broker could not decode, and the reason for the first. It has searched
@@ -109,17 +109,13 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 			// page does not show that, because a compacted range can be read ahead of the others.
 			req.Filter = &malachiv1.Filter{}
 		}
-		if cfg.Decode { // a broker that decodes also filters, and the stored keys are not returned
+		if cfg.Decode { // MatchKey needs the stored keys, which are not returned
 			reader.filter = nil
 		}
 		for yielded, scanned := 0, int64(0); ; {
 			page, err := c.readLast(ctx, "search", req)
 			if err != nil {
 				return err
-			}
-			ignoresKey := cfg.Filter.DecodedKey != nil && !page.GetDecoding().GetMatchedKeys()
-			if cfg.Decode && (page.GetDecoding() == nil || ignoresKey) {
-				return errNoDecoding("search")
 			}
 			reportUndecoded(page.GetDecoding(), cfg.OnUndecoded)
 			for _, g := range page.GetGaps() {
@@ -133,7 +129,7 @@ func (c *Client) Search(ctx context.Context, topic string, cfg SearchConfig) ite
 				}
 			}
 			reached := page.GetScannedTo()
-			if reached == nil && len(page.GetRecords()) > 0 { // the broker did not filter
+			if reached == nil && len(page.GetRecords()) > 0 { // the search has no filter
 				reached, req.Count = page.GetRecords()[0].GetAppendTime(), maxLastPage
 			} else if cfg.Limit > 0 {
 				req.Count = int32(min(cfg.Limit-yielded, maxLastPage))

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"connectrpc.com/connect/v2"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -25,12 +24,6 @@ func (c *Client) FindTimestamp(ctx context.Context, topic string, t time.Time) (
 	})
 	if err != nil {
 		return Start{}, err
-	}
-	if !res.GetByTimestamp() {
-		return Start{}, &Error{
-			Op: op, Code: connect.CodeUnimplemented, local: true,
-			Message: "the broker cannot search by timestamp: upgrade it to 0.6.0, or use an append time",
-		}
 	}
 	return Cursor(res.GetCursor()), nil
 }

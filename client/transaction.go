@@ -24,8 +24,7 @@ type Write struct {
 
 // Transact stores the records of all writes, or none, and returns nil once all are readable. A
 // consumer can see some of them before the others, but never one of a failed transaction. It does
-// not wait for records that ProduceAsync has buffered. It needs feature level 19, and the grant
-// write for each topic.
+// not wait for records that ProduceAsync has buffered. It needs the grant write for each topic.
 //
 // Several writes may name one topic. A transaction has at most 64 topics, 65,536 records and 8 MiB;
 // above that, the error matches ErrTooLarge. Without records, Transact does nothing.

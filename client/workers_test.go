@@ -179,7 +179,7 @@ func TestWorkTimeoutAppliesToEachConcurrentRecord(t *testing.T) {
 	})
 }
 
-func TestPageIsInterleavedOnlyIfTheBrokerAllowsIt(t *testing.T) {
+func TestRangesOfAPageAreInterleaved(t *testing.T) {
 	page := &malachiv1.FetchResponse{
 		Records: []*malachiv1.FetchedRecord{{Id: "a"}, {Id: "b"}, {Id: "c"}},
 		Spans: []*malachiv1.RecordSpan{
@@ -187,15 +187,13 @@ func TestPageIsInterleavedOnlyIfTheBrokerAllowsIt(t *testing.T) {
 			{Slice: &malachiv1.KeySlice{Prefix: 1, Depth: 1}, Offset: 2, Records: 1},
 		},
 	}
-	for canInterleave, want := range map[bool][]string{true: {"a", "c", "b"}, false: {"a", "b", "c"}} {
-		var p pageReader
-		var got []string
-		p.orderRecords(page, canInterleave)
-		for p.readItem() {
-			got = append(got, p.record.ID)
-		}
-		if !slices.Equal(got, want) {
-			t.Errorf("can_interleave is %v: got %v, want %v", canInterleave, got, want)
-		}
+	var p pageReader
+	var got []string
+	p.orderRecords(page)
+	for p.readItem() {
+		got = append(got, p.record.ID)
+	}
+	if want := []string{"a", "c", "b"}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

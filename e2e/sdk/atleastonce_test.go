@@ -105,9 +105,6 @@ func TestConsumerStopsWhenCancelled(t *testing.T) {
 	expectValues(t, newMember(t, c, "bills", from), 0, "") // From does not move an existing group
 }
 
-// commitManual stays in use, because released programs depend on it.
-const commitManual = client.CommitManual //nolint:staticcheck // see above
-
 func TestExplicitCommitLeavesOutTheRecordOfTheBreak(t *testing.T) {
 	t.Parallel()
 	_, c := startOrders(t, 1, 6)
@@ -131,21 +128,11 @@ func TestExplicitCommitLeavesOutTheRecordOfTheBreak(t *testing.T) {
 	expectValues(t, newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true}), 0, "5")
 }
 
-func TestManualCommitAfterBreak(t *testing.T) {
-	t.Parallel()
-	_, c := startOrders(t, 1, 6)
-	m := newMember(t, c, "bills", client.GroupConfig{Commit: commitManual})
-	for _, want := range []string{"0 1 2", "3 4 5"} {
-		expectValues(t, m, 3, want)
-		requireOK(t, m.Commit(t.Context()))
-	}
-}
-
 func TestCommitFinishedLeavesOutTheRecordOfTheBreak(t *testing.T) {
 	t.Parallel()
 	_, c := startOrders(t, 1, 6)
 	for _, want := range []string{"0 1 2", "2 3 4"} {
-		m := newMember(t, c, "bills", client.GroupConfig{Commit: commitManual})
+		m := newMember(t, c, "bills", client.GroupConfig{Commit: client.CommitExplicit})
 		expectValues(t, m, 3, want)
 		requireOK(t, m.CommitFinished(t.Context()))
 		requireOK(t, m.Leave(t.Context()))

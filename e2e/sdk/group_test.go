@@ -173,7 +173,7 @@ func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	if err := m.Leave(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	manual, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{ExitAtEnd: true, Commit: commitManual})
+	manual, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{ExitAtEnd: true, Commit: client.CommitExplicit})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -253,7 +253,7 @@ func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 			topicOf(t, c, 2)
 			all := &shared{got: map[string]int{}}
 			for range 2 {
-				cfg := client.GroupConfig{Commit: commitManual, Session: time.Second}
+				cfg := client.GroupConfig{Commit: client.CommitExplicit, Session: time.Second}
 				if reported {
 					cfg.BeforeCommit = func() error { return nil }
 				}

@@ -72,7 +72,7 @@ func TestRecordsAreRedeliveredAfterTheirOutputWasLost(t *testing.T) {
 			t.Errorf("the loop ended with %v", failure)
 		}
 		requireOK(t, m.Leave(t.Context()))
-		last := newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true, Commit: commitManual})
+		last := newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true, Commit: client.CommitExplicit})
 		expectValues(t, last, 3, "0 1 2")
 		requireOK(t, last.Leave(t.Context()))
 	}

@@ -80,7 +80,7 @@ func TestMemberRejoinsAfterLeave(t *testing.T) {
 	c := s.Client(t)
 	topicOf(t, c, 1)
 	write(t, c, 1, 0, 10)
-	m, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{Commit: commitManual})
+	m, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{Commit: client.CommitExplicit})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -202,7 +202,7 @@ func TestManualCommitsUnderLoad(t *testing.T) {
 			c := s.Client(t)
 			topicOf(t, c, 2)
 			write(t, c, 97, 0, 100)
-			cfg := client.GroupConfig{Commit: commitManual, Session: time.Second, MaxRecords: 10}
+			cfg := client.GroupConfig{Commit: client.CommitExplicit, Session: time.Second, MaxRecords: 10}
 			if reported {
 				cfg.BeforeCommit = func() error { return nil }
 			}
@@ -362,7 +362,7 @@ func TestCommitAfterLeaveFails(t *testing.T) {
 	c := s.Client(t)
 	topicOf(t, c, 1)
 	write(t, c, 1, 0, 3)
-	m, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{Commit: commitManual})
+	m, err := c.ConsumeGroup("orders", "bills", client.GroupConfig{Commit: client.CommitExplicit})
 	if err != nil {
 		t.Fatal(err)
 	}
