@@ -107,7 +107,7 @@ func describePass(st *v1.GetCompactionResponse) string {
 
 // addCompactionRows adds nothing for a topic without compaction or erasures.
 func addCompactionRows(ctx context.Context, s *session.Session, topic string, row func(...any)) {
-	// The caller may lack the grant, and older brokers the call.
+	// The caller may lack the grant.
 	st, _ := session.CallWithTimeout(ctx, s, statusTimeout, "describe compaction", s.Compaction().GetCompaction,
 		&v1.GetCompactionRequest{Topic: topic})
 	if !st.GetEnabled() && st.GetLastPassTime() == nil && len(st.GetErasures()) == 0 {
@@ -130,7 +130,6 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 	row()
 	row("ERASURE", "STATE", "REQUESTED", "COMPLETED", "MARKER", "EXPIRES", "REMOVED")
 	for _, e := range st.GetErasures() {
-		marker := cmp.Or(e.GetMarker(), v1.Erasure_KEPT) // older brokers keep it
 		var state any = e.GetState()
 		if hasUnreachedBuckets(e) {
 			state = "unverified"
@@ -139,7 +138,7 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 		if e.RemovedRecords != nil {
 			removed = e.GetRemovedRecords()
 		}
-		row(e.GetId(), state, e.GetRequestTime(), e.GetCompleteTime(), marker, e.GetMarkerExpireTime(), removed)
+		row(e.GetId(), state, e.GetRequestTime(), e.GetCompleteTime(), e.GetMarker(), e.GetMarkerExpireTime(), removed)
 	}
 	row()
 	for line := range strings.SplitSeq(describeOutOfReach(st.GetOutOfReach()), "\n") {

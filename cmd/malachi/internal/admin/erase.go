@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // newTopicErase returns the command `topic erase`.
@@ -108,25 +107,6 @@ type eraser struct {
 	key     []byte
 }
 
-var errOldBroker = fmt.Errorf("nothing was erased, because keys with a schema, --scan and --marker-retention need "+
-	"a broker of version 0.7.0: upgrade it, or use the CLI of its version: %w", storage.ErrConflict)
-
-// planAtOldBroker is plan for a broker that can only erase the given bytes.
-func (e *eraser) planAtOldBroker(
-	ctx context.Context, req *v1.EraseKeyRequest, probe codec.Probe,
-) (*v1.EraseKeyResponse, error) {
-	if probe.IsEncoded || req.GetScan() || req.GetKeyType() != "" || req.GetMarkerRetention() != nil {
-		return nil, errOldBroker
-	}
-	plan, err := session.Call(ctx, e.session, "erase key", e.session.Compaction().EraseKey,
-		&v1.EraseKeyRequest{Topic: e.topic, Key: codec.Data(e.key), DryRun: true})
-	if err != nil {
-		return nil, err
-	}
-	plan.Forms = []*v1.KeyForm{{Key: e.key}}
-	return plan, nil
-}
-
 // plan makes a dry run, and prints its warnings.
 func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKeyResponse, error) {
 	if err := e.session.Check(ctx, e.topic, session.CallTimeout); err != nil { // a scan has no short timeout
@@ -136,12 +116,6 @@ func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKe
 	plan, err := session.CallWithTimeout(ctx, e.session, codec.ScanTimeout, "erase key",
 		e.session.Compaction().EraseKey, req)
 	stop()
-	// An older broker returns no forms, and takes a decoded key for a missing one.
-	if exit.Code(err) == exit.WrongUsage || (err == nil && len(plan.GetForms()) == 0) {
-		if probe := codec.ProbeKeys(ctx, e.session, e.topic); probe.IsOldBroker || err == nil {
-			return e.planAtOldBroker(ctx, req, probe)
-		}
-	}
 	hints := codec.Hints{
 		v1.KeyProblem_PARTIAL:         "--scan finds all",
 		v1.KeyProblem_NOT_SCANNED:     "--scan finds all",

@@ -2,41 +2,14 @@ package admin
 
 import (
 	"errors"
-	"io"
-	"net/http"
-	"net/http/httptest"
-	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
-
-func TestErasureChangesNothingIfAnOlderBrokerWouldIgnoreAnOption(t *testing.T) {
-	t.Setenv("HOME", t.TempDir())
-	broker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var req v1.EraseKeyRequest
-		body, _ := io.ReadAll(r.Body)
-		if strings.HasSuffix(r.URL.Path, "/EraseKey") && (proto.Unmarshal(body, &req) != nil || !req.GetDryRun()) {
-			t.Errorf("got the request %v, want only dry runs", &req)
-		}
-		w.Header().Set("Content-Type", "application/proto")
-	}))
-	defer broker.Close()
-	t.Setenv("MALACHI_SERVER", broker.URL)
-	for _, option := range []string{"--scan", "--key-type=Customer", "--marker-retention=1h"} {
-		cmd := newTopicErase(terminal.Streams{Err: io.Discard})
-		cmd.SetArgs([]string{"t", "--key", "anna", "--yes", option})
-		if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, errOldBroker) {
-			t.Errorf("%s: got %v, want %v", option, err, errOldBroker)
-		}
-	}
-}
 
 func TestReusedErasureIDIsDetected(t *testing.T) {
 	requested := func(at *timestamppb.Timestamp) *v1.GetCompactionResponse {

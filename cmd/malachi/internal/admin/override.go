@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
@@ -90,17 +89,6 @@ func parseOverrides(pairs []string) map[string]string {
 		all[name] = value
 	}
 	return all
-}
-
-// checkOverrides reports a broker that has ignored the overrides of a new topic.
-func checkOverrides(t *v1.Topic, wanted map[string]string) error {
-	for _, value := range wanted {
-		if value != override.Inherit && len(t.GetOverrides()) == 0 {
-			return fmt.Errorf("the topic has no overrides, because the broker is too old: upgrade the cluster, and "+
-				"run `malachi topic override %s`: %w", t.GetName(), storage.ErrConflict)
-		}
-	}
-	return nil
 }
 
 // addOverrideRows lists the overrides of a topic, if it has any.

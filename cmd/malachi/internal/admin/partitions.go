@@ -2,7 +2,6 @@ package admin
 
 import (
 	"fmt"
-	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/tiering/policy/override"
@@ -10,19 +9,17 @@ import (
 
 // addPartitionRows lists the partitions of a topic, if it has any.
 func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
-	for i, p := range listPartitions(d) {
+	for i, p := range d.GetKafka().GetPartitions() {
 		if i == 0 {
 			row()
 			row("KAFKA PARTITION", "RANGE SEQ", "END OFFSET", "START OFFSET", "LEADER", "LEADER ADDRESS", "BLOCKED")
 		}
-		var start, end any = "", ""
-		if d.GetKafka() != nil {
-			start = p.GetStartOffset()
-		}
+		var end any = ""
 		if p.EndOffset != nil {
 			end = p.GetEndOffset()
 		}
-		row(p.GetPartition(), p.GetRangeSeq(), end, start, p.GetLeader(), p.GetLeaderAddress(), p.GetBlockedBy())
+		row(p.GetPartition(), p.GetRangeSeq(), end, p.GetStartOffset(), p.GetLeader(), p.GetLeaderAddress(),
+			p.GetBlockedBy())
 	}
 	if name := d.GetTopic().GetPartitioner(); name != "" {
 		if d.GetTopic().GetPartitionerProvisional() {
@@ -31,25 +28,6 @@ func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
 		row()
 		row("Partitioner: " + name)
 	}
-}
-
-// listPartitions derives the partitions from the ranges if the broker is too old to describe them.
-func listPartitions(d *v1.DescribeTopicResponse) (all []*v1.KafkaPartition) {
-	if d.GetKafka() != nil {
-		return d.GetKafka().GetPartitions()
-	}
-	for _, r := range d.GetRanges() {
-		if r.KafkaPartition == nil || r.GetState() == v1.Range_SEALED {
-			continue
-		}
-		p := &v1.KafkaPartition{Partition: r.GetKafkaPartition(), RangeSeq: r.GetSeq(), BlockedBy: r.GetBlockedBy()}
-		if r.CommittedEnd != nil {
-			p.EndOffset = new(r.GetKafkaBaseOffset() + int64(r.GetCommittedEnd()))
-		}
-		all = append(all, p)
-	}
-	slices.SortFunc(all, func(a, b *v1.KafkaPartition) int { return int(a.GetPartition() - b.GetPartition()) })
-	return all
 }
 
 // addSettingRows lists a partitioned topic's settings as Kafka's tools do. If the response has

@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -36,9 +35,7 @@ func policyTable(p *v1.Policy) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("SETTING", "VALUE", "FROM")
 		for _, f := range settings.All {
-			if f.IsSet(p.GetEffective()) { // an older broker does not know every setting
-				row(f.Name, f.Text(p.GetEffective()), p.GetOrigins()[f.Name])
-			}
+			row(f.Name, f.Text(p.GetEffective()), p.GetOrigins()[f.Name])
 		}
 		row("quorum", p.GetQuorum(), "replication_factor and acks")
 		row("version", p.GetVersion())
@@ -75,9 +72,6 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		resp, err := session.CallAdmin(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
 			Name: args[0], Settings: set, Unset: unset, ConfirmDeletion: confirmed,
 		})
-		if err == nil {
-			err = checkSupported(set, resp.GetPolicy())
-		}
 		if err != nil {
 			return err
 		}
@@ -197,11 +191,8 @@ key. Both always need confirmation or --yes.`,
 		resp, err := session.CallAdmin(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
 			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset, ConfirmDeletion: confirmed,
 		})
-		if err == nil {
-			err = checkSupported(set, resp.GetPolicy())
-		}
 		if err != nil {
-			return explainUnsupported(cmd, args[0], set, err)
+			return err
 		}
 		repeat := "repeat the command with --yes"
 		if confirmed { // an earlier change holds the topics
@@ -211,32 +202,6 @@ key. Both always need confirmation or --yes.`,
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
-}
-
-// checkSupported fails if the broker has ignored a setting, because its version does not know it.
-func checkSupported(sent *v1.PolicySettings, saved *v1.Policy) error {
-	for _, f := range settings.All {
-		if f.IsSet(sent) && saved.GetOrigins()[f.Name] == "" {
-			return fmt.Errorf("policy %s was saved without %s, which the broker's version does not support: "+
-				"upgrade the cluster, then run `malachi policy update`", saved.GetName(), f.Name)
-		}
-	}
-	return nil
-}
-
-// explainUnsupported adds the cause to the error of a broker that knows none of the settings of an
-// update, and therefore sees nothing to change.
-func explainUnsupported(cmd *cobra.Command, name string, sent *v1.PolicySettings, failure error) error {
-	if client.AsError("", failure).Reason != v1.Reason_INVALID_ARGUMENT {
-		return failure
-	}
-	found, err := describePolicy(cmd, name)
-	for _, f := range settings.All {
-		if err == nil && f.IsSet(sent) && !f.IsSet(found.GetPolicy().GetEffective()) {
-			return fmt.Errorf("the broker's version does not support %s; upgrade the cluster: %w", f.Name, failure)
-		}
-	}
-	return failure
 }
 
 func newPolicyPreview(std terminal.Streams) *cobra.Command {

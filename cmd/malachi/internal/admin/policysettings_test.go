@@ -55,11 +55,3 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 		t.Errorf("flags for %v, settings are %v", names, root.SettingNames())
 	}
 }
-
-func TestSettingThatAnOlderBrokerIgnoresIsAnError(t *testing.T) {
-	saved := &v1.Policy{Origins: map[string]string{"tiering": "policy"}}
-	if checkSupported(&v1.PolicySettings{Tiering: new(true)}, saved) != nil ||
-		checkSupported(&v1.PolicySettings{KeyIndex: new(true)}, saved) == nil {
-		t.Fatal("want an error only for key_index")
-	}
-}

@@ -63,9 +63,6 @@ func reportWarnings(std terminal.Streams, warnings []string) {
 
 // addKeepingRows says which records a topic keeps.
 func addKeepingRows(t *v1.Topic, row func(...any)) {
-	if t.GetKeeps() == "" { // an older broker
-		return
-	}
 	row()
 	row("Keeps: " + t.GetKeeps())
 	if end := t.GetHoldEndTime(); end != nil || t.GetHeldUntilConfirmed() {

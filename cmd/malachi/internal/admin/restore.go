@@ -104,7 +104,7 @@ until "malachi tiering status" shows neither "adoption" nor "not adopted".`,
 			return exit.Usage("--accept-older-state applies to one deleted topic: name it with --topic")
 		}
 		if terminal.Is(std.In) && !f.yes && !f.plan {
-			f.asks = restoreQuestions{users: true, rewind: !fl.Changed("rewind-groups"), adopt: !fl.Changed("adopt")}
+			f.asks = restoreQuestions{users: true, rewind: !fl.Changed("rewind-groups")}
 		}
 		f.rewindsKnown = !fl.Changed("rewind-groups") && f.topic == ""
 		f.declinesAdoption = fl.Changed("adopt") && !f.adopt
@@ -374,10 +374,6 @@ func restoreTopics(
 		for _, risk := range describeRisks(restored) {
 			faults = append(faults, riskError{t.GetName(), risk})
 		}
-		if t.GetRisks() != nil && restored.GetRisks() == nil {
-			faults = append(faults, fmt.Errorf("topic %s was restored by a broker before 0.6.0, "+
-				"which neither rewinds groups nor checks transactions", t.GetName()))
-		}
 		if restored.GetNotice() != t.GetNotice() && restored.GetNotice() != "" {
 			terminal.Say(std.Err, "topic %s: %s", t.GetName(), restored.GetNotice())
 		}
@@ -404,7 +400,7 @@ func restoreTopics(
 	case f.adopt:
 		faults = append(faults, adoptRestored(ctx, s, std, results)...)
 	// An earlier restore may have declined the adoption.
-	case plan.GetAdopts() && !f.declinesAdoption && !slices.ContainsFunc(plan.GetTopics(), (*v1.RestorableTopic).GetAlreadyRestored):
+	case !f.declinesAdoption && !slices.ContainsFunc(plan.GetTopics(), (*v1.RestorableTopic).GetAlreadyRestored):
 		terminal.Say(std.Err, "The cluster is copying them into its own bucket, if it has one. Keep %s until "+
 			"`malachi tiering status` shows neither \"adoption\" nor \"not adopted\".", f.from)
 	default:

@@ -13,8 +13,8 @@ import (
 )
 
 // restoreQuestions holds the choices that the operator has left open, and can make on a terminal.
-// A restore of a whole bucket asks them only if the source or this cluster is too old to decide.
-type restoreQuestions struct{ users, rewind, adopt bool }
+// A restore of a whole bucket asks them only if the backup lacks what would decide them.
+type restoreQuestions struct{ users, rewind bool }
 
 const (
 	explainUsers = `The restore brings back no users. To import them now, and to enforce their
@@ -22,8 +22,6 @@ grants, name a file from "malachi user export".`
 	explainRewind = `The last records of some topics may be lost. A consumer group that writes its
 results to a topic would then skip the input whose output is lost. A rewind prevents
 that, but repeats some output. It cannot be added after the restore.`
-	explainAdoption = `Restored topics are usable immediately, but depend on the source bucket until they
-are adopted, which copies them into this cluster's bucket.`
 )
 
 // askRestoreQuestions asks the questions that matter for a plan, and stores the answers in f. It
@@ -44,12 +42,6 @@ func askRestoreQuestions(
 	if f.asks.rewind && !rewindsByDefault && maySkipInput(plan, *f) {
 		terminal.Say(std.Err, explainRewind)
 		if f.rewindGroups, err = flags.Ask(ctx, std, "Rewind the consumer groups (--rewind-groups)?"); err != nil {
-			return nil, err
-		}
-	}
-	if f.asks.adopt && f.as == "" && !plan.GetAdopts() {
-		terminal.Say(std.Err, explainAdoption)
-		if f.adopt, err = flags.Ask(ctx, std, "Adopt them after the restore (--adopt)?"); err != nil {
 			return nil, err
 		}
 	}

@@ -26,7 +26,8 @@ func planWithRisks(
 		return nil, err
 	}
 	if plan.GetCompleteTime() == nil && f.rewindGroups {
-		return nil, exit.Usage("--rewind-groups needs a source at feature level 21, and brokers of 0.6.0 or later")
+		return nil, exit.Usage("--rewind-groups needs a backup with watermarks, and the source wrote none: " +
+			"omit it, and use `malachi group reset`")
 	}
 	if f.rewindsKnown {
 		f.rewindTime = plan.GetRewindTime()
@@ -45,9 +46,6 @@ func planWithRisks(
 	complete := plan.GetCompleteTime()
 	if plan, err = planRestore(ctx, s, f, complete, std); err != nil {
 		return nil, err
-	}
-	if plan.GetCompleteTime() == nil {
-		return nil, exit.Usage("some brokers are older than 0.6.0: finish the upgrade, or name a newer one in --server")
 	}
 	plan.CompleteTime, plan.TransactionAdvice = complete, ""
 	plan.RewindTime = cmp.Or(f.rewindTime, plan.GetRewindTime())
@@ -123,7 +121,7 @@ func describeCompleteness(plan *v1.PlanRestoreResponse, f restoreFlags) (lines [
 		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(plan.GetCompleteTime())+".")
 	case f.rewindTime.GetSeconds() > 0:
 		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(f.rewindTime)+".")
-	case gaps > 0, f.rewindsKnown && f.rewindTime == nil: // the brokers or the source are too old for the default
+	case gaps > 0, f.rewindsKnown && f.rewindTime == nil: // the source wrote no watermarks
 		lines = append(lines, "Consumer groups can skip input whose output is lost. --rewind-groups prevents that.")
 	}
 	return lines

@@ -1,25 +1,16 @@
 package admin
 
 import (
-	"errors"
-	"fmt"
 	"slices"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/settings"
-	"github.com/malachilog/malachi/storage"
 )
-
-var errNoPreview = fmt.Errorf("--dry-run needs a broker of version 0.7.0 or later: upgrade the cluster: %w",
-	storage.ErrConflict)
 
 // preview is the broker's assessment of a change.
 type preview interface {
@@ -49,55 +40,15 @@ func addReview(cmd *cobra.Command, std terminal.Streams) *review {
 // canConfirm reports whether the change is confirmed if it is made at all.
 func (r *review) canConfirm() bool { return r.yes || terminal.Is(r.std.In) }
 
-// previewPolicy also adds the settings that the broker suggests to req.
 func (r *review) previewPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
 	req.ConfirmDeletion, req.OnlyReductions = r.canConfirm(), !r.dryRun
 	r.isUnconfirmed = !req.GetConfirmDeletion()
-	resp, err := r.assessPolicy(req)
-	if err != nil {
-		return nil, err
-	}
-	if proto.Size(resp.GetSuggestedSettings()) == 0 {
-		return resp, nil
-	}
-	for _, f := range settings.All {
-		if f.IsSet(resp.GetSuggestedSettings()) {
-			terminal.Say(r.std.Err, "malachi: adding --%s %s for all topics of the policy, so that the last record of "+
-				"each key stays; pass a value or inherit to let it expire",
-				flagName(f.Name), f.Text(resp.GetSuggestedSettings()))
-		}
-	}
-	proto.Merge(req.Settings, resp.GetSuggestedSettings())
-	return r.assessPolicy(req)
+	return session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
 }
 
-func (r *review) assessPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
-	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
-	switch {
-	case err != nil || resp.GetRisksAssessed():
-		return resp, err
-	case r.dryRun:
-		return nil, errNoPreview
-	}
-	return resp, oldBroker{r.cmd}.assessPolicy(req, resp)
-}
-
-// previewTopic can rewrite the overrides of req for an older broker.
 func (r *review) previewTopic(req *v1.UpdateTopicRequest) (*v1.PreviewTopicResponse, error) {
 	r.isUnconfirmed = req.Policy != nil && !req.GetConfirmDeletion()
-	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewTopic, &v1.PreviewTopicRequest{Update: req})
-	switch {
-	case !isUnimplemented(err):
-		return resp, err
-	case r.dryRun:
-		return nil, errNoPreview
-	}
-	return oldBroker{r.cmd}.assessTopic(req, r.canConfirm())
-}
-
-func isUnimplemented(err error) bool {
-	e, ok := errors.AsType[*client.Error](err)
-	return ok && e.Code == connect.CodeUnimplemented
+	return session.CallAdmin(r.cmd, "preview the change", api.PreviewTopic, &v1.PreviewTopicRequest{Update: req})
 }
 
 // show prints a preview as the result of a dry run.

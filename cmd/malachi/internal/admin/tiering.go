@@ -102,7 +102,7 @@ func showAdoption(status *v1.GetTieringStatusResponse, row func(...any)) {
 	if n := status.GetForeignSegments(); n > 0 {
 		foreign = append(foreign, terminal.Count(n, "segment"))
 	}
-	if n := status.GetForeignBytes(); n > 0 { // brokers before 0.8.0 do not report it
+	if n := status.GetForeignBytes(); n > 0 {
 		foreign = append(foreign, terminal.Count(n, "byte"))
 	}
 	if n := status.GetUnadoptedDeletions(); n > 0 {
@@ -245,10 +245,6 @@ func flushMetadata(ctx context.Context, s *session.Session, std terminal.Streams
 	return repeatFlush(ctx, std, func() error {
 		req := &v1.FlushMetadataRequest{}
 		_, err := session.CallWithTimeout(ctx, s, flushCallTimeout, "flush the deletions", s.Admin().FlushMetadata, req)
-		if isUnimplemented(err) {
-			terminal.Say(std.Err, "the broker is older than 0.5.0, so the bucket may still lack deletions of topics")
-			return nil
-		}
 		return err
 	})
 }
@@ -282,13 +278,9 @@ type progress struct {
 
 // isStalled reports whether the remaining work has been unchanged for stallTimeout.
 func (p *progress) isStalled(err error, now time.Time) bool {
-	var about map[string]string
+	left := ""
 	if e, ok := errors.AsType[*client.Error](err); ok {
-		about = e.Metadata
-	}
-	left, isReported := about["remaining"]
-	if !isReported && about["cursor"] != "" { // before 0.7.0, any change of the message may be progress
-		left = err.Error()
+		left = e.Metadata["remaining"]
 	}
 	if left != p.left {
 		p.left, p.at = left, now

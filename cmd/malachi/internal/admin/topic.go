@@ -21,7 +21,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 )
@@ -126,12 +125,6 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		}
 		if resp.GetExisted() {
 			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
-		} else if resp.GetTopic().GetKafkaPartitions() < partitions {
-			return errNoPartitions
-		} else if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
-			return err
-		} else if err := checkOverrides(resp.GetTopic(), req.GetOverrides()); err != nil {
-			return err
 		}
 		if t := resp.GetTopic(); t.GetKafkaPartitions() > 1 && t.GetPartitionerProvisional() && !resp.GetExisted() {
 			terminal.Say(std.Err, "if both Kafka producers and Malachi's clients will write keys, they need the same "+
@@ -144,23 +137,10 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// errNoPartitions reports a broker that has ignored --kafka-partitions.
-var errNoPartitions = fmt.Errorf("the topic is elastic, because the broker is too old for partitions: "+
-	"upgrade the cluster, and run `malachi topic update TOPIC --kafka-partitions N`: %w", storage.ErrConflict)
-
 func addPartitionerFlag(cmd *cobra.Command) *string {
 	return cmd.Flags().String("partitioner", "", "`NAME` of the hash that places keys in Kafka partitions: "+
 		"murmur2 as in Java, crc32 as in librdkafka, fnv1a as in sarama, or xxhash; by default, the one that "+
 		"the keys of Kafka producers fit")
-}
-
-// checkPartitioner reports a broker that has ignored --partitioner.
-func checkPartitioner(t *v1.Topic, wanted string) error {
-	if wanted == "" || wanted == cmp.Or(t.GetPartitioner(), partition.XXHash.String()) {
-		return nil
-	}
-	return fmt.Errorf("the partitioner was not set, because the broker is too old: upgrade the cluster, and run "+
-		"`malachi topic update %s --partitioner %s`: %w", t.GetName(), wanted, storage.ErrConflict)
 }
 
 // topicTable renders one row per topic.
@@ -230,7 +210,7 @@ Kafka's tools see them; -o wide adds its ranges.`,
 			addResizeRows(resp.GetTopic(), row)
 			addKeepingRows(resp.GetTopic(), row)
 			addValidationRows(ctx, s, resp.GetTopic(), row)
-			_ = addStats(ctx, s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
+			_ = addStats(ctx, s, []*v1.Topic{resp.GetTopic()}) // the description is useful without them
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()
 				row("Key index: " + describeIndexProgress(stats.GetUnindexedOffsets(), stats.GetRecords()))
@@ -353,12 +333,6 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 				return session.CallWithTimeout(cmd.Context(), s, timeout, "update topic", s.Admin().UpdateTopic, req)
 			})
 			if err != nil {
-				return err
-			}
-			if resp.GetTopic().GetKafkaPartitions() < partitions {
-				return errNoPartitions
-			}
-			if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
 				return err
 			}
 			if warning := resp.GetOrderWarning(); warning != "" {

@@ -86,7 +86,7 @@ func shortTopicTable(topics []*v1.Topic) func(row func(...any)) {
 			if t.GetKafkaPartitions() > 0 {
 				partitions = t.GetKafkaPartitions()
 			}
-			if t.GetCompacted() { // false also means unknown, from an older broker
+			if t.GetCompacted() {
 				compacted = "yes"
 			}
 			row(t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), partitions, compacted, t.GetPolicy())

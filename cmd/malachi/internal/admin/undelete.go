@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 )
 
-// reportDeletion says whether a deletion can be undone. Older brokers send an empty response.
+// reportDeletion says whether a deletion can be undone.
 func reportDeletion(std terminal.Streams, name string, resp *v1.DeleteTopicResponse) {
 	terminal.Say(std.Err, "deleted topic %s", name)
 	switch why := resp.GetNotFlushed(); {

@@ -1,11 +1,8 @@
 package admin
 
 import (
-	"fmt"
-
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
@@ -31,10 +28,7 @@ records for another day.`,
 		req := &v1.UpdateTopicRequest{Name: args[0], Upgrade: true, AllowHold: true}
 		previewed, err := session.CallAdmin(cmd, "preview the upgrade", api.PreviewTopic,
 			&v1.PreviewTopicRequest{Update: req})
-		// An older broker lacks the call, or ignores these fields and finds nothing to change.
-		if isUnimplemented(err) || (err != nil && client.AsError("", err).Reason == v1.Reason_INVALID_ARGUMENT) {
-			return fmt.Errorf("the upgrade of a topic needs brokers of version 0.8.0 or later: %w", err)
-		} else if err != nil {
+		if err != nil {
 			return err
 		}
 		if review.dryRun {

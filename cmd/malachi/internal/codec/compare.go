@@ -2,11 +2,8 @@ package codec
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-
-	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -80,9 +77,7 @@ func (c *Comparer) checkPart(ctx context.Context, data []byte, r *client.Record,
 }
 
 func isAbsent(err error) bool {
-	e, isCall := errors.AsType[*client.Error](err)
-	isOlderBroker := isCall && e.Code == connect.CodeUnimplemented
-	return isOlderBroker || hasReason(err, v1.Reason_SCHEMA_NOT_FOUND) || exit.Code(err) == exit.Denied
+	return hasReason(err, v1.Reason_SCHEMA_NOT_FOUND) || exit.Code(err) == exit.Denied
 }
 
 // isSameSchema ignores how a client has printed a schema.

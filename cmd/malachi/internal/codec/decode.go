@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"connectrpc.com/connect/v2"
-
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -122,7 +120,7 @@ func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Durat
 		d.err = context.Cause(ctx)
 	case !isCall:
 		return err
-	case e.Code == connect.CodeUnimplemented, e.Is(client.ErrUnauthenticated):
+	case e.Is(client.ErrUnauthenticated):
 		d.err = err
 	case e.Reason == v1.Reason_REASON_UNSPECIFIED, e.Reason == v1.Reason_SHUTTING_DOWN, e.Is(client.ErrOverloaded),
 		e.Temporary() && d.OnOutage != nil:

@@ -5,12 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"iter"
 	"slices"
 	"strings"
 	"time"
-
-	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -26,8 +23,6 @@ const (
 	probeTimeout = 8 * time.Second
 	// subjectTimeout limits a lookup whose failure is no error.
 	subjectTimeout = 3 * time.Second
-	// sampleRecords is how many records at each end of a topic show whether its keys have schemas.
-	sampleRecords = 100
 )
 
 // PartialWarning starts a warning about a Probe that is partial.
@@ -38,8 +33,6 @@ const PartialWarning = "warning: the registry or a part of the topic did not res
 type Probe struct {
 	// IsEncoded means that the keys have schemas.
 	IsEncoded bool
-	// IsOldBroker means that the broker cannot resolve keys.
-	IsOldBroker bool
 	// IsPartial means that an outage has left that open.
 	IsPartial bool
 }
@@ -51,41 +44,11 @@ func ProbeKeys(ctx context.Context, s *session.Session, topic string) Probe {
 	if exit.Code(err) == exit.Denied {
 		return Probe{IsEncoded: HasKeySubject(ctx, s, topic)}
 	}
-	if e, isCall := errors.AsType[*client.Error](err); isCall && e.Code == connect.CodeUnimplemented {
-		return Probe{IsOldBroker: true, IsEncoded: HasKeySubject(ctx, s, topic) || sampleEncodedKeys(ctx, s, topic)}
-	}
 	isPartial := func(w *v1.KeyProblem) bool { return w.GetKind() == v1.KeyProblem_PARTIAL }
 	return Probe{
 		IsEncoded: res.HasEncodedKeys,
 		IsPartial: exit.Code(err) == exit.Unavailable || slices.ContainsFunc(res.Warnings, isPartial),
 	}
-}
-
-// sampleEncodedKeys looks for a key with a schema at both ends of a topic, as a newer broker does.
-// An outage counts as a find, so that no command takes such keys for plain ones.
-func sampleEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	hasEncodedKey := func(records iter.Seq2[client.Record, error]) bool {
-		seen := 0
-		for r, err := range records {
-			if err != nil {
-				return ctx.Err() != nil || exit.Code(err) == exit.Unavailable
-			}
-			if HasEncodedKey(&r) {
-				return true
-			}
-			seen++
-			if seen == sampleRecords {
-				break
-			}
-		}
-		return false
-	}
-	ignoreGap := func(client.Gap) {}
-	oldest, err := s.Consume(topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: sampleRecords, OnGap: ignoreGap})
-	return err == nil && (hasEncodedKey(oldest.Records(ctx)) ||
-		hasEncodedKey(s.Search(ctx, topic, client.SearchConfig{Limit: sampleRecords, OnGap: ignoreGap})))
 }
 
 // HasKeySubject reports whether the caller sees the subject TOPIC-key, or an outage leaves that
@@ -139,7 +102,7 @@ func (d *Decoder) ResolveFilter(ctx context.Context, s *session.Session, topic s
 		return
 	}
 	// An export cannot return to a record that it has missed, so a warning is not enough there.
-	if p := ProbeKeys(ctx, s, topic); p.IsEncoded || p.IsOldBroker || (p.IsPartial && d.NeedsSchemas) {
+	if p := ProbeKeys(ctx, s, topic); p.IsEncoded || (p.IsPartial && d.NeedsSchemas) {
 		f.DecodedKey, f.MatchKey = f.Key, d.MatchKey(topic, f.Key)
 		f.Key = nil
 	} else if p.IsPartial && d.report != nil {

@@ -313,11 +313,11 @@ func TestColumnsOfAHugeSchemaAreBounded(t *testing.T) {
 }
 
 func TestNothingIsCommittedIfNoSchemaIsAvailable(t *testing.T) {
-	old := &client.Error{Code: connect.CodeUnimplemented}
-	find := func(schema.Name) (schema.Compiled, error) { return schema.Compiled{}, old }
+	refusal := &client.Error{Code: connect.CodeUnimplemented}
+	find := func(schema.Name) (schema.Compiled, error) { return schema.Compiled{}, refusal }
 	records := []client.Record{{Value: schema.AppendPrefix(nil, 1)}}
 	e := newTypedExporter(t, memstore.New(memstore.Config{}), "jsonl", find, records)
-	if err := runExport(t.Context(), e); !errors.Is(err, old) || e.log.last.Number != 1 {
+	if err := runExport(t.Context(), e); !errors.Is(err, refusal) || e.log.last.Number != 1 {
 		t.Errorf("commit %d, after %v", e.log.last.Number, err)
 	}
 }

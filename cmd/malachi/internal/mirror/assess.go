@@ -263,9 +263,5 @@ func (s assessor) checkCreation(ctx context.Context, cluster *source.Cluster, t 
 	req.Policy, req.ReuseOffsets = s.policy, s.reuseOffsets
 	_, err = session.Call(ctx, s.here, "create mirror", s.here.Mirrors().CheckMirror,
 		&v1.CheckMirrorRequest{Creation: req})
-	if isOldBroker(err) {
-		s.log.tell("new mirrors are not checked", "that needs a broker of version 0.7.0 or later")
-		return nil
-	}
 	return err
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -14,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/storage"
 )
 
 // rewindMode says which groups a failover moves back.
@@ -75,36 +73,18 @@ func (p *promoter) rewindAndReport(ctx context.Context) error {
 	return err
 }
 
-// rewindGroups returns the result of each mirror, or nil for one that has failed or is left as it
-// is.
+// rewindGroups returns the result of each mirror, or nil for one that has failed.
 func (p *promoter) rewindGroups(ctx context.Context, isDryRun bool) ([]*v1.RewindMirrorGroupsResponse, error) {
 	results := make([]*v1.RewindMirrorGroupsResponse, len(p.mirrors))
 	errs := make([]error, len(p.mirrors))
 	each.Run(len(p.mirrors), concurrency, func(i int) {
 		m := p.mirrors[i]
-		call := func(isDryRun bool) (*v1.RewindMirrorGroupsResponse, error) {
-			return session.Call(ctx, p.here, "rewind groups", p.here.Mirrors().RewindMirrorGroups,
-				&v1.RewindMirrorGroupsRequest{
-					Topic: m.GetTopic(), Uid: m.GetUid(), DryRun: isDryRun, OnlyToCheckpoints: p.rewind == rewindKnown,
-				})
-		}
-		if !isDryRun && p.rewind == rewindKnown {
-			if plan, err := call(true); err != nil || !canRewindKnown(plan) {
-				errs[i] = err
-				return
-			}
-		}
-		results[i], errs[i] = call(isDryRun)
+		results[i], errs[i] = session.Call(ctx, p.here, "rewind groups", p.here.Mirrors().RewindMirrorGroups,
+			&v1.RewindMirrorGroupsRequest{
+				Topic: m.GetTopic(), Uid: m.GetUid(), DryRun: isDryRun, OnlyToCheckpoints: p.rewind == rewindKnown,
+			})
 	})
 	return results, cmp.Or(errs...)
-}
-
-// canRewindKnown reports whether a rewind moves no group to its log start. Brokers before 0.8.0
-// would do that wherever a checkpoint is missing.
-func canRewindKnown(plan *v1.RewindMirrorGroupsResponse) bool {
-	restarts := !plan.GetOnlyToCheckpoints() &&
-		slices.ContainsFunc(plan.GetGroups(), (*v1.RewoundGroup).GetLacksCheckpoint)
-	return plan.GetCanRewind() && !restarts
 }
 
 // showGroupsAtRisk names the groups that are past their checkpoints.
@@ -115,10 +95,6 @@ func (p *promoter) showGroupsAtRisk(ctx context.Context) error {
 	}
 	atRisk := 0
 	for i, m := range p.mirrors {
-		if p.rewind == rewindAll && !results[i].GetCanRewind() {
-			return refuse("--rewind-groups needs the checkpoints of feature level %d: promote without it, and use "+
-				"`malachi group reset`", storage.LevelMirrorCheckpoints)
-		}
 		for _, g := range results[i].GetGroups() {
 			terminal.Say(p.std.Err, "malachi: topic %s: group %s may skip input whose output was not copied: %s",
 				m.GetTopic(), g.GetGroup(), p.describeRemedy(g, results[i]))
@@ -133,9 +109,7 @@ func (p *promoter) showGroupsAtRisk(ctx context.Context) error {
 
 func (p *promoter) describeRemedy(g *v1.RewoundGroup, plan *v1.RewindMirrorGroupsResponse) string {
 	switch {
-	case !plan.GetCanRewind():
-		return "move it back with `malachi group reset`"
-	case p.rewind != rewindKnown || !canRewindKnown(plan):
+	case p.rewind != rewindKnown:
 		return "--rewind-groups moves it back " + describeRewind(g, plan)
 	case g.GetOffsets() == 0:
 		return "it stays where it is for lack of a checkpoint, and --rewind-groups moves it to the log start"

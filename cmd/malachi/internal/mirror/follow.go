@@ -79,9 +79,6 @@ func (r *runner) followSource(ctx context.Context, isListed bool) error {
 		return err
 	}
 	settings := r.readSettings(ctx, cluster, topics)
-	if len(settings) > 0 {
-		r.followLevel(ctx, topics[0].name)
-	}
 	isKnown := make([]bool, len(topics))
 	each.Run(len(topics), concurrency, func(i int) { isKnown[i] = r.followTopic(ctx, topics[i], cluster, settings) })
 	if !isListed {
@@ -101,18 +98,6 @@ func (r *runner) followSource(ctx context.Context, isListed bool) error {
 		}
 	}
 	return nil
-}
-
-// followLevel lets compressed batches be copied unchanged once the feature level allows it. Until
-// the level is known they are rebuilt, which every level accepts.
-func (r *runner) followLevel(ctx context.Context, topic string) {
-	if r.converters.AllowsVerbatim.Load() {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, interval)
-	defer cancel()
-	routes, err := r.here.Routes(ctx, topic)
-	r.converters.AllowsVerbatim.Store(err == nil && storage.Level(routes.GetLevel()) >= storage.LevelVerbatimBatches)
 }
 
 func nameTopics(topics []*topic) (names []string) {

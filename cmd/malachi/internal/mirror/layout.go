@@ -12,13 +12,12 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 const (
 	// layoutTimeout bounds a call that creates or seals many partitions.
 	layoutTimeout = 90 * time.Second
-	// refusalPause follows a refused creation or resize, which a grant or an upgrade can allow.
+	// refusalPause follows a refused creation or resize, which a new grant can allow.
 	refusalPause = time.Minute
 )
 
@@ -131,7 +130,6 @@ func buildCreation(
 		Topic: name, SourceCluster: cluster.ID, SourceTopicId: found.ID, Nonce: rand.Text(),
 		Overrides: dropDefaults(chooseOverrides(settings)),
 	}
-	delete(req.Overrides, override.NameTimestampType) // followSettings adds it if the feature level allows
 	err := cmp.Or(found.Err, settings.Err)
 	for _, b := range bounds {
 		req.StartOffsets = append(req.StartOffsets, b.Start)

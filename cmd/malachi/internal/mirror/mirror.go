@@ -31,7 +31,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -253,12 +252,6 @@ func findReason(err error) v1.Reason {
 		return e.Reason
 	}
 	return v1.Reason_REASON_UNSPECIFIED
-}
-
-// isOldBroker reports whether a call has failed because the broker's version lacks it.
-func isOldBroker(err error) bool {
-	e, ok := errors.AsType[*client.Error](err)
-	return ok && e.Code == connect.CodeUnimplemented
 }
 
 // isTemporary reports whether a call to the brokers may succeed if it is repeated.

@@ -129,8 +129,8 @@ func (c *clusters) checkMovable(ctx context.Context, m *v1.Mirror, name string, 
 // that were copied.
 func (c *clusters) readSameHistory(ctx context.Context, m *v1.Mirror) ([]source.Bounds, error) {
 	if isPromoted(m) && len(m.GetLateEndOffsets()) == 0 {
-		return nil, refuse("the ends of the copy of topic %s are unknown: it was converted or restored, its "+
-			"promotion has not finished, or the broker is older than 0.7.0", m.GetTopic())
+		return nil, refuse("the ends of the copy of topic %s are unknown: it was converted or restored, or its "+
+			"promotion has not finished", m.GetTopic())
 	}
 	bounds, err := c.retryBounds(ctx, m)
 	if err != nil {

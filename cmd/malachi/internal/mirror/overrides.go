@@ -236,19 +236,7 @@ func (r *runner) widenSettings(ctx context.Context, t *topic) (settingsChanges, 
 	}
 }
 
-// addSettings applies the added settings. It moves one that the feature level does not allow to
-// the others.
 func (r *runner) addSettings(ctx context.Context, t *topic, changes settingsChanges) error {
-	if value, isAdded := changes.added[override.NameTimestampType]; isAdded {
-		routes, err := session.Call(ctx, r.here, "read the feature level", r.here.Routes, t.name)
-		if err != nil {
-			return err
-		}
-		if storage.Level(routes.GetLevel()) < storage.LevelCopiedTimes {
-			delete(changes.added, override.NameTimestampType)
-			changes.others[override.NameTimestampType] = value
-		}
-	}
 	if len(changes.added) == 0 {
 		return nil
 	}

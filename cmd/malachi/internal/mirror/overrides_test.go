@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/storage"
 )
 
 // fakeMirror is a transport that describes and updates one topic. It refuses compression.type.
@@ -40,6 +41,9 @@ func (f *fakeMirror) RoundTrip(r *http.Request) (*http.Response, error) {
 		return w.Result(), err
 	}
 	var res proto.Message = &v1.DescribeTopicResponse{Topic: f.topic}
+	if path.Base(r.URL.Path) == "WhoAmI" {
+		res = &v1.WhoAmIResponse{Level: uint32(storage.FloorLevel)}
+	}
 	if path.Base(r.URL.Path) == "UpdateTopic" {
 		req := &v1.UpdateTopicRequest{}
 		body, err := io.ReadAll(r.Body)

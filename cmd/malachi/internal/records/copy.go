@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 type copyFlags struct {
@@ -237,8 +236,6 @@ func mayKeepPartitions(
 			t.GetKafkaPartitions())
 	case from.GetRepartitioned(): // only its ranges know the order of a key that has moved
 		why = "partitions were added to " + from.GetName()
-	case from.GetPartitioner() == "" || t.GetLevel() < uint32(storage.LevelPartitioners):
-		why = fmt.Sprintf("a cluster is below feature level %d", storage.LevelPartitioners)
 	default:
 		return true, nil
 	}

@@ -139,7 +139,6 @@ func serverCursor(ctx context.Context, c *client.Client, topic string, consumer 
 		if err != nil {
 			return at
 		}
-		break // old brokers ignore Until, but the page still starts at the position
 	}
 	return r.CursorAtPage()
 }

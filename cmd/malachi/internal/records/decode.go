@@ -2,7 +2,6 @@ package records
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"encoding/json/jsontext"
@@ -39,8 +38,8 @@ func (f *outputFlags) newReport(std terminal.Streams) *codec.Report {
 	}}
 }
 
-// schemaUse is a malachi.v1.SchemaUse. The API and older versions of produce refuse a record with
-// one, so that its JSON is never stored as plain text by mistake.
+// schemaUse is a malachi.v1.SchemaUse. The API refuses a record with one, so that its JSON is never
+// stored as plain text by mistake.
 type schemaUse struct {
 	ID      int32  `json:"id,omitempty"`
 	Type    string `json:"type,omitempty"`
@@ -183,42 +182,25 @@ func (l *lookup) find(ctx context.Context, s *session.Session) iter.Seq2[client.
 	}
 }
 
-// searchDecoded is search --decode. It decodes the records of a resolved key itself, because
-// brokers of 0.5.0 ignore such a key, and only their stored records can be compared with it.
+// searchDecoded is search --decode.
 func (f *finder) searchDecoded(
 	ctx context.Context, s *session.Session, cfg client.SearchConfig,
 ) iter.Seq2[client.Record, error] {
 	cfg.Decode, cfg.OnUndecoded = true, f.report.AddUnsearched
 	decoder, byKey := codec.NewDecoder(ctx, s, nil), cfg
-	matcher := codec.NewDecoder(ctx, s, f.report) // run reports the records that decoder fails on
-	matcher.ResolveFilter(ctx, s, f.topic, &byKey.Filter)
-	hasText, err := (&client.Filter{Contains: cfg.Filter.Contains, UnescapeJSON: true}).Matcher()
-	if byKey.Filter.DecodedKey == nil || err != nil { // the search reports an invalid text
-		return f.searchWithTypes(ctx, s, cfg, decoder)
-	}
-	byKey.Decode, byKey.Filter.Contains, byKey.Limit = false, nil, 0
+	codec.NewDecoder(ctx, s, f.report).ResolveFilter(ctx, s, f.topic, &byKey.Filter)
 	return func(yield func(client.Record, error) bool) {
-		found := 0
-		for r, err := range f.search(ctx, s, byKey) {
-			if found == 0 && exit.Code(err) == exit.Denied {
+		isFirst := true
+		for r, err := range f.searchWithTypes(ctx, s, byKey, decoder) {
+			if isFirst && byKey.Filter.DecodedKey != nil && exit.Code(err) == exit.Denied {
 				terminal.Say(f.std.Err, limitedTokenNote)
 				f.searchWithTypes(ctx, s, cfg, decoder)(yield)
 				return
 			}
-			if err = cmp.Or(err, matcher.Err()); err == nil {
-				err = decoder.Decode(&r)
-			}
-			if err == nil && !hasText(&r) {
-				f.report.Note(&r)
-				continue
-			}
-			found++
-			if !yield(r, err) || err != nil || found == cfg.Limit {
+			isFirst = false
+			if !yield(r, err) {
 				return
 			}
-		}
-		if err := matcher.Err(); err != nil {
-			yield(client.Record{}, err)
 		}
 	}
 }

@@ -130,7 +130,7 @@ func (e *schemaEncoder) keepType(
 		return encode(text)
 	}
 	name := from.Message
-	if name == "" { // 0.5.0 printed none, and the ID may be that of another cluster
+	if name == "" { // the ID cannot name the type, because it may be that of another cluster
 		data, err := encode(text)
 		if chosen := to.NameChoice(data); err == nil && chosen != "" {
 			e.warnOfType("a record that does not name its type is stored as %.200s of schema %d", chosen, to.ID)

@@ -327,7 +327,7 @@ func showReset(std terminal.Streams, format, group string, resp *v1.ResetGroupRe
 	})
 }
 
-// reportUndo prints the command that undoes a change of a group. Older brokers send none.
+// reportUndo prints the command that undoes a change of a group, if there is one.
 func reportUndo(std terminal.Streams, command string) {
 	if command != "" {
 		terminal.Say(std.Err, "to undo this, run: %s", command)

@@ -2,7 +2,6 @@ package records
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -71,10 +70,6 @@ func skipByID(
 		})
 	}
 	resp, err := send(id, true)
-	// An older broker sees no position in the request.
-	if refusal, ok := errors.AsType[*client.Error](err); ok && refusal.Reason == v1.Reason_INVALID_ARGUMENT {
-		return nil, "", fmt.Errorf("--skip with an ID needs brokers of version 0.7.0 or later: %w", err)
-	}
 	if err == nil && !reset.DryRun {
 		resp, err = send(resp.GetSkipped().GetId(), false)
 	}

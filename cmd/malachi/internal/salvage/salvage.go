@@ -182,32 +182,16 @@ func (j *job) restoreTopic(ctx context.Context, saved *v1.Topic) error {
 	}
 	req := requestLike(saved)
 	if req.KafkaPartitions > 0 {
-		if req.MinKafkaOffset, err = j.chooseFirstOffset(ctx, req.Name); err != nil {
-			return err
-		}
+		// The saved metadata lacks the offsets of the lost topic. The time in microseconds exceeds
+		// the jumps of many restores, and the offsets of a topic that an earlier salvage has
+		// created.
+		req.MinKafkaOffset = time.Now().UnixMicro()
 	}
 	if err := j.createTopic(ctx, req); err != nil {
 		return err
 	}
 	j.report("created", "create", "topic %s", saved.GetName())
 	return nil
-}
-
-// chooseFirstOffset returns a Kafka offset above those of a lost topic, which the saved metadata
-// does not have. The time in microseconds exceeds the jumps of many restores, and the offsets of a
-// topic that an earlier salvage has created.
-func (j *job) chooseFirstOffset(ctx context.Context, topic string) (int64, error) {
-	status, err := session.Call(ctx, j.session, "read the feature level", j.session.Admin().GetClusterStatus,
-		&v1.GetClusterStatusRequest{})
-	if err != nil {
-		return 0, err
-	}
-	if storage.Level(status.GetLevel()) < storage.LevelChosenFloor {
-		terminal.Say(j.std.Out, "topic %s: below feature level %d, its Kafka offsets restart: reset its consumers",
-			topic, storage.LevelChosenFloor)
-		return 0, nil
-	}
-	return time.Now().UnixMicro(), nil
 }
 
 // requestLike returns a request for a topic with the settings of t.
@@ -240,21 +224,14 @@ func (j *job) createTopic(ctx context.Context, req *v1.CreateTopicRequest) (err 
 }
 
 // mayKeepPartitions reports whether the saved records of a topic, which may be nil, are from the
-// partitions that it has now, and the cluster lets a record name its partition.
-func (j *job) mayKeepPartitions(ctx context.Context, t *v1.Topic) (bool, error) {
+// partitions that it has now.
+func (j *job) mayKeepPartitions(t *v1.Topic) bool {
 	for _, f := range j.segments[t.GetName()] {
 		if _, ok := f.findPartition(t.GetKafkaPartitions()); !ok {
-			return false, nil
+			return false
 		}
 	}
-	if t.GetKafkaPartitions() < 2 || j.plan {
-		return false, nil
-	}
-	routes, err := j.session.Routes(ctx, t.GetName())
-	if err != nil {
-		return false, exit.Explain(j.session.Server, err)
-	}
-	return routes.GetLevel() >= uint32(storage.LevelPartitioners), nil
+	return t.GetKafkaPartitions() > 1
 }
 
 // disableValidation lets a new topic take records although no subject has its name.
@@ -324,10 +301,7 @@ func (j *job) restoreRecords(ctx context.Context, name string) error {
 		return fmt.Errorf("topic %s exists: delete it to repeat this step, or pass another --suffix: %w",
 			req.Name, storage.ErrConflict)
 	}
-	keepsPartitions, err := j.mayKeepPartitions(ctx, original)
-	if err != nil {
-		return err
-	}
+	keepsPartitions := j.mayKeepPartitions(original)
 	var failed atomic.Pointer[error]
 	damage, err := readRecords(j.segments[name], func(from segmentFile, saved *savedRecord) error {
 		if !selected.keep(saved) || j.plan {

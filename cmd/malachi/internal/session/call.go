@@ -35,7 +35,7 @@ func Call[Req, Resp any](ctx context.Context, s *Session, op string, method Meth
 func CallWithTimeout[Req, Resp any](
 	ctx context.Context, s *Session, timeout time.Duration, op string, method Method[Req, Resp], req Req,
 ) (resp Resp, err error) {
-	err = s.callWithRetry(ctx, timeout, op, func(ctx context.Context) (err error) {
+	err = s.callWithRetry(ctx, timeout, op, req, func(ctx context.Context) (err error) {
 		resp, err = method(ctx, req)
 		return err
 	})
@@ -49,7 +49,7 @@ func CallAdmin[Req, Resp any](
 	method func(malachiv1connect.AdminServiceClient, context.Context, Req) (Resp, error), req Req,
 ) (resp Resp, err error) {
 	err = With(cmd, func(s *Session) error {
-		return s.callWithRetry(cmd.Context(), CallTimeout, op, func(ctx context.Context) (err error) {
+		return s.callWithRetry(cmd.Context(), CallTimeout, op, req, func(ctx context.Context) (err error) {
 			resp, err = method(s.Admin(), ctx, req)
 			return err
 		})
@@ -83,14 +83,18 @@ func Pages[Req listRequest, Resp listResponse](
 // callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
 // that are starting and for rate limits.
 func (s *Session) callWithRetry(
-	ctx context.Context, timeout time.Duration, op string, call func(context.Context) error,
+	ctx context.Context, timeout time.Duration, op string, request any, call func(context.Context) error,
 ) error {
 	began, notified := time.Now(), false
 	var before error
 	for tries := 1; ; tries++ {
 		bounded, cancel := context.WithTimeout(ctx, timeout)
-		err := exit.Failed(ctx, s.Server, op, call(bounded))
+		err := s.checkLevel(bounded, request)
+		if err == nil {
+			err = call(bounded)
+		}
 		cancel()
+		err = exit.Failed(ctx, s.Server, op, err)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Is(client.ErrOverloaded) && !e.OutcomeUnknown &&
 			s.Tell != nil && e.RetryDelay > 0 && time.Since(began)+e.RetryDelay < min(timeout, CallTimeout) {
 			_ = pause.For(ctx, max(e.RetryDelay, startupPollInterval)) // the next call reports a cancellation

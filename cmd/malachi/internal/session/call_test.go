@@ -30,7 +30,7 @@ func TestPagesFollowTokensUntilTheEndOrAnError(t *testing.T) {
 		}
 		var errs []error
 		req := &v1.ListTopicsRequest{Page: &v1.PageRequest{}}
-		for _, err := range Pages(t.Context(), &Session{}, "list topics", list, req) {
+		for _, err := range Pages(t.Context(), &Session{allowsAnyLevel: true}, "list topics", list, req) {
 			errs = append(errs, err)
 		}
 		if !slices.Equal(sent, c.want) || len(errs) != len(c.want) || (errors.Join(errs...) != nil) != c.fails {

@@ -25,7 +25,8 @@ type registryDoer struct{ session *Session }
 func (d registryDoer) Do(req *http.Request) (res *http.Response, err error) {
 	ctx := req.Context()
 	for began := time.Now(); ; {
-		err = d.session.callWithRetry(ctx, CallTimeout, "call the schema registry", func(ctx context.Context) error {
+		const op = "call the schema registry"
+		err = d.session.callWithRetry(ctx, CallTimeout, op, req, func(ctx context.Context) error {
 			res, err = d.send(ctx, req) //nolint:bodyclose // the caller closes it
 			return err
 		})

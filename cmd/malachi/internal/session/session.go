@@ -215,6 +215,8 @@ type Session struct {
 	// Tell receives messages about waits and failovers. If it is nil, calls do not wait for a
 	// starting broker.
 	Tell io.Writer
+
+	allowsAnyLevel bool
 }
 
 // With opens a session with the client's default settings, calls run, and closes the session. Check
@@ -300,6 +302,8 @@ func (at target) open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 		Server: strings.Join(cfg.Servers, ", "),
 		HasKey: at.key.file+at.key.key != "",
 		Tell:   cmd.ErrOrStderr(),
+
+		allowsAnyLevel: allowsAnyLevel(cmd),
 	}
 	cfg.Servers = sortReachableFirst(cmd.Context(), cfg)
 	return s.connect(cfg)
@@ -320,7 +324,7 @@ func (s *Session) connect(cfg client.Config) (_ *Session, err error) {
 func (s *Session) WithToken(token string) (*Session, error) {
 	cfg := s.cfg
 	cfg.Credential, cfg.Cluster = client.StaticCredential(token), s.Cluster()
-	return (&Session{Server: s.Server, Tell: s.Tell}).connect(cfg)
+	return (&Session{Server: s.Server, Tell: s.Tell, allowsAnyLevel: s.allowsAnyLevel}).connect(cfg)
 }
 
 // CheckEncrypted returns an error if the session's servers must not get a credential.

@@ -237,7 +237,7 @@ func (im *importer) copyVersion(ctx context.Context, v, old *stored) error {
 	}
 	if err == nil && !v.hasGUID(guid) {
 		im.Conflicts = append(im.Conflicts, conflict{v.Subject, v.Number, v.ID,
-			"it has another GUID here: if the cluster is below feature level 21, upgrade it and import again"})
+			"it has another GUID here"})
 	}
 	if err == nil && old != nil { // the texts differ only in what the registry ignores
 		im.Present, old.isDeleted = im.Present+1, false

@@ -55,7 +55,7 @@ func explainRefusal(err error) error {
 	case e.Status == http.StatusUnauthorized:
 		return refusal{fmt.Errorf("%w: pass a valid key with --key-file, or run malachi login", err), exit.ErrDenied}
 	case e.Code == 0 && (e.Status == http.StatusNotFound || e.Status == http.StatusNotImplemented):
-		return fmt.Errorf("the broker has no schema registry (%w): upgrade it, or check --server", err)
+		return fmt.Errorf("the server has no schema registry (%w): check --server", err)
 	}
 	return refusal{err, classify(e)}
 }

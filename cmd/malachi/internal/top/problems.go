@@ -21,9 +21,6 @@ const lagIncomplete = "the lag of consumer groups that are not listed is unknown
 
 // listProblems returns the causes that the broker found, and says which figures are incomplete.
 func (s *sample) listProblems() (problems []string) {
-	if s.health == nil {
-		return s.inferProblems()
-	}
 	for _, c := range s.health.GetCauses() {
 		problems = append(problems, terminal.CauseLine(c))
 	}
@@ -36,40 +33,6 @@ func (s *sample) listProblems() (problems []string) {
 	}
 	if incomplete {
 		problems = append(problems, lagIncomplete)
-	}
-	return problems
-}
-
-// inferProblems describes what is wrong in a sample from a broker that does not assess health.
-func (s *sample) inferProblems() (problems []string) {
-	add := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
-	blocked := 0
-	incomplete := len(s.missing) > 0
-	for _, b := range s.brokers {
-		metrics := s.byBroker[b.GetId()].series
-		if why := s.missing[b.GetId()]; why != "" {
-			add("broker %s: %s", b.GetId(), why)
-		}
-		for _, why := range b.GetWaits() {
-			add("broker %s: %s", b.GetId(), why)
-		}
-		if n := int(metrics[seriesID("malachi_metadata_leaderless")].value); n > 0 {
-			add("broker %s reaches no leader of %s", b.GetId(), terminal.Count(n, "metadata shard"))
-			incomplete = true
-		}
-		blocked += int(metrics[seriesID("malachi_ranges_blocked")].value)
-	}
-	if blocked > 0 {
-		add("%s blocked: see malachi range list --blocked", terminal.Count(blocked, "range"))
-	}
-	if sealed, open := s.replicas.GetShortSegments(), s.replicas.GetShortOpen(); sealed+open > 0 {
-		add("%d sealed and %d open segments are under-replicated", sealed, open)
-	}
-	if c := s.improvable; c.GetRaftGroups()+c.GetRanges()+c.GetSealedSegments() > 0 {
-		add("redundancy is being restored: see malachi cluster status")
-	}
-	if incomplete {
-		add(lagIncomplete)
 	}
 	return problems
 }

@@ -100,8 +100,7 @@ type View struct {
 	// ToBucketBytes and ToBucketSeconds are the size and age of the upload backlog.
 	ToBucketBytes   float64 `json:"toBucketBytes"`
 	ToBucketSeconds float64 `json:"toBucketSeconds"`
-	// Health is HEALTHY, DEGRADED, DOWN or UNKNOWN, and Summary says whether writes work. Older
-	// brokers report neither.
+	// Health is HEALTHY, DEGRADED, DOWN or UNKNOWN, and Summary says whether writes work.
 	Health  string `json:"health,omitempty"`
 	Summary string `json:"summary,omitempty"`
 	// Problems say what is wrong with the cluster, and which figures are therefore incomplete.
@@ -137,12 +136,10 @@ type Group struct {
 
 // sample holds one scrape of all brokers.
 type sample struct {
-	brokers    []*v1.Broker
-	byBroker   map[string]scrape
-	missing    map[string]string
-	replicas   *v1.Copies
-	improvable *v1.RedundancyCounts
-	health     *v1.ClusterHealth // nil if the broker is too old to assess it
+	brokers  []*v1.Broker
+	byBroker map[string]scrape
+	missing  map[string]string
+	health   *v1.ClusterHealth
 }
 
 // scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not
@@ -172,7 +169,6 @@ func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, 
 	now := scrapeBrokers(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
 		return s.GetOpsPage(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
 	})
-	now.replicas, now.improvable = st.GetCopies(), st.GetRedundancy().GetImprovable()
 	now.health = st.GetHealth()
 	return now, nil
 }
@@ -216,11 +212,7 @@ func scrapeBrokers(
 
 // ratesSince computes the view for the interval since an earlier sample.
 func (s *sample) ratesSince(before *sample, rows int) View {
-	out := View{Problems: s.listProblems()}
-	if s.health != nil {
-		out.Health = terminal.HealthState(s.health)
-		out.Summary = s.health.GetSummary()
-	}
+	out := View{Health: terminal.HealthState(s.health), Summary: s.health.GetSummary(), Problems: s.listProblems()}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
 	for _, b := range s.brokers {
 		now, was := s.byBroker[b.GetId()].series, before.byBroker[b.GetId()].series
@@ -300,10 +292,8 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		terminal.Say(std.Out, clearScreen+"%s", time.Now().Format(time.TimeOnly))
 	}
 	return terminal.ShowTable(std.Out, func(row func(...any)) {
-		if v.Health != "" {
-			row(v.Health + ": " + v.Summary)
-			row(" ")
-		}
+		row(v.Health + ": " + v.Summary)
+		row(" ")
 		row("BROKER", "STATE", "WRITTEN", "READ", "PRIMARIES", "DISK FREE")
 		for _, b := range v.Brokers {
 			if b.Missing != "" {

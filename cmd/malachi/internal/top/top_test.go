@@ -47,6 +47,7 @@ func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 		"b": "malachi_produce_records_total{outcome=\"ok\"} 10\nmalachi_tier_waiting_bytes 12\n" +
 			"malachi_tier_oldest_waiting_seconds 3\n",
 	})
+	now.health = &v1.ClusterHealth{State: v1.ClusterHealth_HEALTHY}
 	got := now.ratesSince(before, 10)
 	want := View{
 		Brokers: []Broker{
@@ -54,7 +55,7 @@ func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 		},
 		Topics:        []Topic{{Name: "orders", Written: Flow{Records: 100, Bytes: 2000}}},
 		Groups:        []Group{{Topic: "orders", Name: "bills", Records: 5, Seconds: 9}},
-		ToBucketBytes: 12, ToBucketSeconds: 3,
+		ToBucketBytes: 12, ToBucketSeconds: 3, Health: "HEALTHY",
 	}
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("got  %+v\nwant %+v", got, want)
@@ -95,32 +96,19 @@ func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 
 func TestProblemsAreShown(t *testing.T) {
 	s := sampled(t, time.Now(), map[string]string{
-		"a": "malachi_ready_ratio 0\nmalachi_metadata_leaderless 4\nmalachi_ranges_blocked 2\n",
+		"a": "malachi_ready_ratio 0\nmalachi_metadata_leaderless 4\n",
 	})
-	s.missing["b"] = "offline"
-	s.replicas = &v1.Copies{ShortSegments: 14, ShortOpen: 32}
-	var out strings.Builder
-	if err := printView(terminal.Streams{Out: &out}, "table", false, s.ratesSince(s, 10)); err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{
-		"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: offline", "unknown",
-	} {
-		if !strings.Contains(out.String(), want) {
-			t.Errorf("no %q in:\n%s", want, &out)
-		}
-	}
-}
-
-func TestTheBrokersAssessmentReplacesInferredProblems(t *testing.T) {
-	s := sampled(t, time.Now(), map[string]string{"a": "malachi_ranges_blocked 2\n"})
 	s.health = &v1.ClusterHealth{
 		State:  v1.ClusterHealth_DOWN,
 		Causes: []*v1.HealthCause{{Text: "Full.", Broker: "a", Alert: "MalachiDiskFull"}},
 	}
-	v := s.ratesSince(s, 10)
-	got := strings.Join(v.Problems, "\n")
-	if v.Health != "DOWN" || !strings.HasPrefix(got, "Full. (ID a; runbook") || strings.Contains(got, "blocked") {
-		t.Errorf("got %+v, want Health DOWN, the prefix %q and not the text %q", v, "Full. (ID a; runbook", "blocked")
+	var out strings.Builder
+	if err := printView(terminal.Streams{Out: &out}, "table", false, s.ratesSince(s, 10)); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"DOWN", "Full. (ID a; runbook", "not_ready", lagIncomplete} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("no %q in:\n%s", want, &out)
+		}
 	}
 }

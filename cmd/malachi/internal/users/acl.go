@@ -2,15 +2,12 @@ package users
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -18,7 +15,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
-	"github.com/malachilog/malachi/storage"
 )
 
 // aclPage is how many ACLs one call lists or creates.
@@ -51,23 +47,13 @@ func listACLs(ctx context.Context, s *session.Session, principal string) (all []
 	return access.SortACLs(all), nil
 }
 
-// listStoredACLs is listACLs for commands that also work with older brokers. A cluster that has
-// such a broker is below the feature level of ACLs, and so has none.
-func listStoredACLs(ctx context.Context, s *session.Session, principal string) ([]access.ACL, error) {
-	all, err := listACLs(ctx, s, principal)
-	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
-		return nil, nil
-	}
-	return all, err
-}
-
 // readBackup returns all users, and the ACLs that belong to none of them.
 func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse, error) {
 	users, err := listUsers(ctx, s)
 	if err != nil {
 		return nil, err
 	}
-	acls, err := listStoredACLs(ctx, s, "")
+	acls, err := listACLs(ctx, s, "")
 	if err != nil {
 		return nil, err
 	}
@@ -75,16 +61,12 @@ func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse,
 }
 
 // createACLs creates any number of ACLs, and returns the brokers that did not confirm a DENY ACL.
-// It makes no call for none, which an older broker refuses.
 func createACLs(ctx context.Context, s *session.Session, all []access.ACL) (unconfirmed []string, _ error) {
 	for chunk := range slices.Chunk(all, aclPage) {
 		req := gate.NewACLChange(chunk, nil)
 		resp, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, req)
 		if err != nil {
 			return nil, err
-		}
-		if len(req.GetCreateDeny()) > 0 && !resp.GetDenyApplied() {
-			return nil, fmt.Errorf("the broker is too old for DENY ACLs: upgrade the cluster: %w", storage.ErrConflict)
 		}
 		unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
 	}

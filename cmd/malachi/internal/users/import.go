@@ -187,7 +187,7 @@ func importUser(
 	if !replace {
 		req.ExpectVersion = new(uint64(0))
 	}
-	resp, err := putUser(ctx, s, "import user", req)
+	resp, err := session.Call(ctx, s, "import user", s.Access().PutUser, req)
 	if err != nil {
 		return nil, err
 	}

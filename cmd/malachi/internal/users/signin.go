@@ -54,10 +54,6 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 		row("USER", "CREDENTIAL", "SUBJECT", "EXPIRES", "ACCESS MODE", "GRANTS")
 		row(strings.Join(me.GetUsers(), ","), cmp.Or(kinds[me.GetCredential()], "none"), me.GetSubject(),
 			me.GetExpireTime(), formatMode(me.GetMode()), formatGrants(me.GetGrants()))
-		if me.GetReadKeys() != nil {
-			row()
-			row(describeKeyLimit(me.GetReadKeys()))
-		}
 		if keys := me.GetKeys(); keys != nil {
 			row()
 			if keys.GetRead() != nil {

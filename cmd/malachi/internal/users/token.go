@@ -18,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/api/gate"
-	"github.com/malachilog/malachi/storage"
 )
 
 func newToken(std terminal.Streams) *cobra.Command {
@@ -71,10 +70,6 @@ broker stores in the header malachi-subject of each record.
 		}
 		req.Lifetime = durationpb.New(lifetime)
 		resp, err := session.Call(ctx, s, "create token", s.Access().CreateToken, req)
-		if err != nil && req.GetKeys() != nil && strings.Contains(err.Error(), "or all_grants") { // it ignores keys
-			return fmt.Errorf("a token with several keys, or one that writes keys, needs brokers of 0.8.0: %w",
-				storage.ErrConflict)
-		}
 		if err != nil {
 			return err
 		}
@@ -128,16 +123,7 @@ func limitKeys(req *v1.CreateTokenRequest, grants access.Grants, both, written k
 	case written.count() == 0:
 		written = both
 	}
-	req.Grants = nil
-	keys := &v1.TokenKeys{Read: both.toProto(read), Write: written.toProto(write)}
-	switch isSingle := len(write) == 0 && both.count() == 1; { // which brokers before 0.8.0 accept
-	case !isSingle:
-		req.Keys = keys
-	case len(both.keys) == 1:
-		req.ReadKeys = &v1.ReadKeys{Topics: read, Keys: &v1.ReadKeys_Key{Key: keys.Read.Keys[0]}}
-	default:
-		req.ReadKeys = &v1.ReadKeys{Topics: read, Keys: &v1.ReadKeys_KeyPrefix{KeyPrefix: keys.Read.KeyPrefixes[0]}}
-	}
+	req.Grants, req.Keys = nil, &v1.TokenKeys{Read: both.toProto(read), Write: written.toProto(write)}
 	return nil
 }
 
@@ -166,15 +152,7 @@ key belong to the user '(admin key)'.`,
 	return cmd
 }
 
-// describeKeyLimit returns a sentence for whoami.
-func describeKeyLimit(m *v1.ReadKeys) string {
-	set := &v1.KeySet{KeyPrefixes: []*v1.Payload{m.GetKeyPrefix()}}
-	if m.GetKey() != nil {
-		set = &v1.KeySet{Keys: []*v1.Payload{m.GetKey()}}
-	}
-	return describeKeySet("reads", set)
-}
-
+// describeKeySet returns a sentence for whoami.
 func describeKeySet(verb string, m *v1.KeySet) string {
 	var terms []string
 	for i, key := range slices.Concat(m.GetKeys(), m.GetKeyPrefixes()) {

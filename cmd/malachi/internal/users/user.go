@@ -46,10 +46,14 @@ func showsUser(
 	return cmd
 }
 
+func hasKafkaCredentials(u *v1.User) bool {
+	return len(u.GetPasswords().GetScram()) > 0 || len(u.GetCertificates().GetSubjects()) > 0
+}
+
 func userTable(users ...*v1.User) func(row func(...any)) {
 	return func(row func(...any)) {
 		header := []any{"USER", "KEYS", "GRANTS", "OIDC", "LIMITS"}
-		if slices.ContainsFunc(users, func(u *v1.User) bool { return countKafkaCredentials(u) > 0 }) {
+		if slices.ContainsFunc(users, hasKafkaCredentials) {
 			header = append(header, "PASSWORD", "CERTIFICATES")
 		}
 		row(header...)
@@ -100,7 +104,7 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 			return nil, err
 		}
 		f.warnOfConditions(std)
-		return putUser(ctx, s, "create user", &v1.PutUserRequest{
+		return session.Call(ctx, s, "create user", s.Access().PutUser, &v1.PutUserRequest{
 			User: &v1.User{
 				Name: name, Grants: gate.GrantsToProto(grants), Oidc: f.claims,
 				Passwords: &v1.Passwords{}, Certificates: &v1.Certificates{Subjects: f.subjects},
@@ -278,13 +282,13 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if u.GetVersion() == 0 { // anonymous can have ACLs before it is stored
-			own, err := listStoredACLs(ctx, s, access.PrincipalOf(u.GetName()))
+			own, err := listACLs(ctx, s, access.PrincipalOf(u.GetName()))
 			if err != nil {
 				return err
 			}
 			u.Acls, u.DenyAcls = gate.ACLsToProto(own)
 		}
-		shared, err := listStoredACLs(ctx, s, access.Everyone)
+		shared, err := listACLs(ctx, s, access.Everyone)
 		if err != nil {
 			return err
 		}

@@ -18,7 +18,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/storage"
 )
 
 // maxConflicts bounds the retries of an update that races with other admins.
@@ -62,20 +61,6 @@ func listUsers(ctx context.Context, s *session.Session) ([]*v1.User, error) {
 	return all, nil
 }
 
-// putUser is PutUser, but fails if an older broker has ignored a password or a certificate.
-func putUser(ctx context.Context, s *session.Session, op string, req *v1.PutUserRequest) (*v1.PutUserResponse, error) {
-	resp, err := session.Call(ctx, s, op, s.Access().PutUser, req)
-	if err == nil && countKafkaCredentials(req.GetUser()) > 0 && countKafkaCredentials(resp.GetUser()) == 0 {
-		return nil, fmt.Errorf("%s: the broker stored the user without its password and certificates, which need "+
-			"feature level %d: upgrade all brokers: %w", op, storage.LevelKafkaCredentials, exit.ErrPartly)
-	}
-	return resp, err
-}
-
-func countKafkaCredentials(u *v1.User) int {
-	return len(u.GetPasswords().GetScram()) + len(u.GetCertificates().GetSubjects())
-}
-
 // updateUser applies edit with compare-and-set, and repeats it after a concurrent change.
 func updateUser(
 	ctx context.Context, s *session.Session, name string, edit func(*v1.User) error,
@@ -90,7 +75,8 @@ func updateUser(
 			return nil, err
 		}
 		u.Acls, u.DenyAcls = nil, nil // PutUser ignores them, and they can be many
-		resp, err := putUser(ctx, s, "update user", &v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
+		resp, err := session.Call(ctx, s, "update user", s.Access().PutUser,
+			&v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
 		if (!errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists)) || conflicts == maxConflicts {
 			return resp, err
 		}

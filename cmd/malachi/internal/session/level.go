@@ -1,0 +1,43 @@
+package session
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// anyLevelCommands, with their subcommands, also work with a cluster that is too old for the
+// others, because an operator needs them to upgrade it.
+var anyLevelCommands = []string{"broker", "cluster level", "cluster status", "debug", "login", "whoami"}
+
+func allowsAnyLevel(cmd *cobra.Command) bool {
+	_, path, _ := strings.Cut(cmd.CommandPath(), " ") // without the program's name
+	return slices.ContainsFunc(anyLevelCommands, func(name string) bool {
+		return strings.HasPrefix(path+" ", name+" ")
+	})
+}
+
+// checkLevel fails if the cluster is too old, because it could ignore parts of the request.
+func (s *Session) checkLevel(ctx context.Context, request any) error {
+	if s.allowsAnyLevel {
+		return nil
+	}
+	topic := ""
+	switch r := request.(type) {
+	case interface{ GetTopic() string }:
+		topic = r.GetTopic()
+	case *v1.DescribeTopicRequest:
+		topic = r.GetName()
+	case *v1.UpdateTopicRequest:
+		topic = r.GetName()
+	case *v1.DeleteTopicRequest:
+		topic = r.GetName()
+	case *v1.PreviewTopicRequest:
+		topic = r.GetUpdate().GetName()
+	}
+	return s.CheckLevel(ctx, topic)
+}
