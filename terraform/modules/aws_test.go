@@ -300,28 +300,14 @@ func applyRelease(w workspace, commit string) workspace {
 	return old
 }
 
-func TestAWSDeploymentOfTheLastReleaseHasAnEmptyPlan(t *testing.T) {
-	w := newExample(t)
-	old := applyRelease(w, "a977fe51") // 0.7.0
-	old.wantNoChanges()
-	check(t, os.Rename(filepath.Join(old.dir, "terraform.tfstate"), filepath.Join(w.dir, "terraform.tfstate")))
-	w.wantNoChanges()
-}
-
 func TestAWSUpgradeKeepsBrokers(t *testing.T) {
 	w := newExample(t)
-	old := applyRelease(w, "c209524") // 0.2.0, whose load balancer has no security group
+	old := applyRelease(w, "0af4f454") // 0.8.0
 
-	// An unchanged configuration works with the current modules.
-	o := old.succeed("plan")
-	old.wantDestroyed(o)
-	if !strings.Contains(strings.Join(o.warnings, "\n"), "clients does not restrict access through the load balancer") {
-		t.Errorf("warnings: %q", o.warnings)
-	}
-
-	// The current example gives the load balancer a security group, which only a new one can get.
+	// An unchanged configuration works with the current modules, and so does the current example.
+	old.wantDestroyed(old.succeed("plan"))
 	check(t, os.Rename(filepath.Join(old.dir, "terraform.tfstate"), filepath.Join(w.dir, "terraform.tfstate")))
-	w.wantDestroyed(w.succeed("apply", "-auto-approve"), "module.nlb.aws_lb.this", "module.nlb.aws_lb_listener.this")
+	w.wantDestroyed(w.succeed("apply", "-auto-approve"))
 	w.wantNoChanges()
 }
 

@@ -182,7 +182,6 @@ func TestInstanceScripts(t *testing.T) {
 	}
 	bin := programs(t)
 	t.Run("the broker starts despite early failures", func(t *testing.T) { checkFirstBoot(t, bin) })
-	t.Run("an earlier version gets no slot", func(t *testing.T) { checkEarlierVersion(t, bin) })
 	t.Run("the disk is found after devices are reordered", func(t *testing.T) { checkReorderedDisks(t, bin) })
 	t.Run("certificates are renewed", func(t *testing.T) { checkRenewal(t, bin) })
 	t.Run("the secret replaces no script or setting", func(t *testing.T) { checkOwnFiles(t, bin) })
@@ -205,21 +204,6 @@ func checkFirstBoot(t *testing.T, bin string) {
 		if !strings.Contains(log, call) {
 			t.Errorf("no %q in:\n%s", call, log)
 		}
-	}
-}
-
-// earlierVersion responds like a release without the setting slot.
-const earlierVersion = `#!/bin/bash
-[ -z "$MALACHI_SLOT" ] || { echo "malachi: MALACHI_SLOT: no such setting: unset it" >&2; exit 2; }
-`
-
-func checkEarlierVersion(t *testing.T, bin string) {
-	first := t.TempDir()
-	check(t, os.WriteFile(filepath.Join(first, "malachi"), []byte(earlierVersion), 0o700)) //nolint:gosec // a program
-	i, log := boot(t, first+":"+bin)
-	if got := i.read("etc/malachi/server.yaml"); strings.Contains(got, "\nslot") ||
-		!strings.Contains(log, "--no-block malachi.service") {
-		t.Errorf("settings: %q, calls:\n%s", got, log)
 	}
 }
 

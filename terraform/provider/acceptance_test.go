@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/settings"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 func TestDocumentedExampleApplies(t *testing.T) {
@@ -537,93 +538,25 @@ resource "malachi_group" "billing" {
 	w.wants(w.plan(failed), `Error: server "ftp://x": want http://host:port`)
 }
 
-// older is a broker that knows neither groups nor splits, nor the newest settings.
-type older struct {
+// oldCluster is one feature level below the floor.
+type oldCluster struct {
 	malachiv1connect.UnimplementedAdminServiceHandler
 }
 
-type noGroups struct {
-	malachiv1connect.UnimplementedGroupServiceHandler
+func (oldCluster) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
+	return &v1.GetClusterStatusResponse{Level: int32(storage.FloorLevel - 1)}, nil
 }
 
-func (older) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
-	return &v1.DescribeTopicResponse{Topic: &v1.Topic{Name: "orders", InitialRanges: 4, Policy: "default"}}, nil
-}
-
-func (older) DescribePolicy(_ context.Context, req *v1.DescribePolicyRequest) (*v1.DescribePolicyResponse, error) {
-	if req.GetName() != "default" {
-		return nil, rpc.Fail(v1.Reason_POLICY_NOT_FOUND, nil, "policy %s: not found", req.GetName())
+func TestPlanRefusesAnOldCluster(t *testing.T) {
+	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: oldCluster{}}, rpc.Deps{
+		Logger: slog.New(slog.DiscardHandler),
+	}))
+	defer web.Close()
+	w := newWorkspace(t, web.URL)
+	for _, resource := range []string{"malachi_topic", "malachi_storage_policy", "malachi_user"} {
+		w.configure(fmt.Sprintf("resource %q \"a\" {\n  name = \"a\"\n}\n", resource))
+		w.wants(w.plan(failed), "Error: the cluster is too old for this client")
 	}
-	copies := int32(3)
-	return &v1.DescribePolicyResponse{
-		Policy: &v1.Policy{Effective: &v1.PolicySettings{ReplicationFactor: &copies}},
-	}, nil
-}
-
-// An old broker would silently ignore the unknown fields.
-func TestPlanRejectsFeaturesOfNewerBrokers(t *testing.T) {
-	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: older{}, Group: noGroups{}}, rpc.Deps{
-		Logger: slog.New(slog.DiscardHandler),
-	}))
-	defer web.Close()
-	w := newWorkspace(t, web.URL)
-	w.configure(`
-resource "malachi_storage_policy" "week" {
-  name               = "week"
-  replication_factor = 3
-  max_ranges         = 4
-}
-resource "malachi_group" "billing" {
-  topic = "orders"
-  group = "billing"
-}`)
-	w.wants(w.plan(failed), `Error: max_ranges "4": the broker at `+web.URL+` is too old for this setting`,
-		"Error: describe group: the server at "+web.URL+" does not implement this call")
-
-	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n" +
-		"  deletion_protection = false\n}\n"
-	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
-	w.configure(fmt.Sprintf(hcl, 8))
-	w.wants(w.plan(failed), "Error: ranges 8: the broker at "+web.URL+" is too old to resize a topic")
-}
-
-// lower is a broker of a cluster whose level was not raised after an upgrade.
-type lower struct{ older }
-
-type empty struct {
-	malachiv1connect.UnimplementedGroupServiceHandler
-}
-
-func (lower) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
-	return &v1.DescribeTopicResponse{
-		Topic: &v1.Topic{Name: "orders", InitialRanges: 4, ActiveRanges: 4, Policy: "default"},
-	}, nil
-}
-
-func (lower) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
-	return &v1.GetClusterStatusResponse{Level: 1}, nil
-}
-
-func (empty) DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
-	return nil, rpc.Fail(v1.Reason_GROUP_NOT_FOUND, nil, "the group does not exist")
-}
-
-func TestPlanRequiresFeatureLevel(t *testing.T) {
-	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: lower{}, Group: empty{}}, rpc.Deps{
-		Logger: slog.New(slog.DiscardHandler),
-	}))
-	defer web.Close()
-	w := newWorkspace(t, web.URL)
-	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n" +
-		"  deletion_protection = false\n}\n"
-	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
-	const raise = "Error: this needs feature level 3, but the cluster is at level 1: upgrade all brokers, " +
-		"then run `malachi cluster level 3`"
-	w.configure(fmt.Sprintf(hcl, 8))
-	w.wants(w.plan(failed), raise)
-	w.configure(fmt.Sprintf(hcl,
-		4) + "resource \"malachi_group\" \"billing\" {\n  topic = \"orders\"\n  group = \"billing\"\n}\n")
-	w.wants(w.plan(failed), raise)
 }
 
 func TestDataSourcesMirrorAPI(t *testing.T) {

@@ -151,9 +151,7 @@ func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, re
 		resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
 		if err := m.toACL().Validate(); err != nil {
 			resp.Diagnostics.AddError(errorText(err), "")
-			return
 		}
-		a.cluster.requireLevel(ctx, m.toACL().Level(), &resp.Diagnostics)
 	}
 }
 
@@ -206,8 +204,6 @@ func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest,
 		})
 	if err != nil {
 		diags.AddError(errorText(err), "")
-	} else if len(req.GetCreateDeny()) > 0 && !resp.GetDenyApplied() {
-		diags.AddError("the broker is too old for DENY ACLs: upgrade the cluster", "")
 	}
 	warnOfUnconfirmed(diags, strings.TrimPrefix(m.Principal, access.PrincipalPrefix), resp.GetUnconfirmedBrokers())
 }

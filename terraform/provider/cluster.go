@@ -53,8 +53,6 @@ type cluster struct {
 	changes map[changeKey]*v1.PreviewPolicyRequest
 	// topicChanges holds the planned changes of overrides by topic, for the same reason.
 	topicChanges map[string]topicChange
-	// level caches the cluster's feature level, which never decreases.
-	level storage.Level
 	// managed holds the resources in the state. Creating one of them is a replacement. For ACLs,
 	// the kind also says whether the resource stays: see keptACL.
 	managed map[string]bool
@@ -74,28 +72,6 @@ func (c *cluster) isManaged(parts ...string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.managed[strings.Join(parts, "/")]
-}
-
-// requireLevel fails the plan if the cluster's feature level is too low. If the level is unknown,
-// the apply checks it.
-func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *diag.Diagnostics) {
-	c.mu.Lock()
-	has := c.level
-	c.mu.Unlock()
-	if has < level {
-		resp, _ := callWithRetry(ctx, c, planTimeout, "read the cluster's level",
-			func(ctx context.Context) (*v1.GetClusterStatusResponse, error) {
-				return c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{Page: &v1.PageRequest{PageSize: 1}})
-			})
-		has = storage.Level(resp.GetLevel())
-		c.mu.Lock()
-		c.level = max(c.level, has)
-		c.mu.Unlock()
-	}
-	if has > 0 && has < level {
-		diags.AddError(fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: "+
-			"upgrade all brokers, then run `malachi cluster level %[1]d`", level, has), "")
-	}
 }
 
 // open creates the client. Its only I/O is reading the CA and key files. On an error it returns the
@@ -151,7 +127,10 @@ func callWithRetry[Resp any](
 	wait := pause.Backoff{First: 50 * time.Millisecond, Max: time.Second}
 	for connectFailures := 0; ; {
 		bounded, cancel := context.WithTimeout(ctx, timeout)
-		resp, err := call(bounded)
+		resp, err := none, c.CheckLevel(bounded, "") // an old cluster could ignore parts of the request
+		if err == nil {
+			resp, err = call(bounded)
+		}
 		cancel()
 		if err == nil {
 			return resp, nil

@@ -65,22 +65,10 @@ func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) (earlier []*v1
 }
 
 func (c *cluster) preview(ctx context.Context, call *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
-	resp, err := callWithRetry(ctx, c, callTimeout, "preview policy",
+	return callWithRetry(ctx, c, callTimeout, "preview policy",
 		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
 			return c.Admin().PreviewPolicy(ctx, call)
 		})
-	if err == nil && !resp.GetRisksAssessed() { // brokers before 0.7.0 report only the reductions
-		if resp.GetReductions().GetCount() > 0 {
-			resp.Risks = append(resp.Risks, &v1.Risk{Kind: v1.Risk_KEEPS_LESS, Text: "topics would keep fewer records"})
-		}
-		if call.GetSettings().GetCompaction() {
-			resp.Risks = append(resp.Risks, &v1.Risk{
-				Kind: v1.Risk_STARTS_COMPACTION,
-				Text: "compaction deletes all but the last record of each key in the topics of policy " + call.GetName(),
-			})
-		}
-	}
-	return resp, err
 }
 
 // planDataLoss validates a change, and warns of the records that it deletes, alone or after the
@@ -165,9 +153,6 @@ func explainReductions(r *v1.Reductions) string {
 	if slices.ContainsFunc(r.GetTopics(), func(t *v1.Reduction) bool { return t.GetHoldEndTime() != nil }) {
 		detail += "\nProtected topics keep their records for a day after the apply. Reverting the change within " +
 			"that day loses none of them."
-	} else if slices.ContainsFunc(r.GetTopics(), (*v1.Reduction).GetDeletionProtection) {
-		detail += "\nBelow feature level 16, the apply fails for a protected topic: run `malachi cluster level 16` " +
-			"first, or make the change with the CLI and --yes."
 	}
 	return detail
 }

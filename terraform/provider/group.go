@@ -20,7 +20,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 )
 
 type groupModel struct {
@@ -144,8 +143,6 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 		m.reportNameTaken(diags)
 	case !isGroupAbsent(err):
 		diags.AddError(errorText(err), "")
-	default:
-		g.cluster.requireLevel(ctx, storage.LevelConsumerGroups, diags)
 	}
 }
 

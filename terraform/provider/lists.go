@@ -112,7 +112,7 @@ var lists = []list{
 	{
 		name: "malachi_cluster", description: "Cluster-wide properties.", message: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
-			"access_mode":  "`open`, `audit` or `enforce`; null if the broker is too old to report it.",
+			"access_mode":  "`open`, `audit` or `enforce`.",
 			"cluster_name": "The `cluster_name` setting of the responding broker.",
 			"cluster_id":   "Cluster ID.",
 			"level":        "Feature level.",

@@ -13,7 +13,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 )
 
 func validatePartitions(ctx context.Context, config tfsdk.Config, ranges types.Int64, diags *diag.Diagnostics) {
@@ -35,20 +34,12 @@ func validatePartitions(ctx context.Context, config tfsdk.Config, ranges types.I
 
 func partitionerOf(t *v1.Topic) string { return cmp.Or(t.GetPartitioner(), partition.XXHash.String()) }
 
-func hasKafkaPartitioner(m topicModel) bool {
-	p, _ := partition.ParsePartitioner(m.Partitioner.ValueString()) // validatePartitions reports an error
-	return p != partition.XXHash
-}
-
 // planPartitions adds the known changes of a topic's partitions and partitioner to call.
 func (t *topic) planPartitions(
 	ctx context.Context, now, next topicModel, call *v1.UpdateTopicRequest, diags *diag.Diagnostics,
 ) {
 	if p := next.Partitioner; !p.IsNull() && !p.IsUnknown() && !p.Equal(now.Partitioner) {
 		call.Partitioner = p.ValueStringPointer()
-		if hasKafkaPartitioner(next) {
-			t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
-		}
 	}
 	if n := next.KafkaPartitions; !n.IsNull() && !n.IsUnknown() && !n.Equal(now.KafkaPartitions) {
 		found, err := t.describeWithRetry(ctx, now.Name.ValueString())
@@ -61,8 +52,5 @@ func (t *topic) planPartitions(
 			return
 		}
 		call.KafkaPartitions = new(int32(n.ValueInt64()))
-		if n.ValueInt64() > 0 {
-			t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
-		}
 	}
 }

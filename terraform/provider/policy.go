@@ -64,8 +64,8 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 	}
 	resp.Schema = schema.Schema{
 		Description: "A policy. Unset attributes are inherited from `default`, " +
-			"which always exists. At the newest feature level, a policy that turns compaction on inherits no " +
-			"retention. Import a policy by its name.",
+			"which always exists. A policy that turns compaction on inherits no retention. " +
+			"Import a policy by its name.",
 		Attributes: attributes,
 	}
 }
@@ -227,7 +227,6 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 			return
 		}
 	}
-	p.rejectUnsupportedSettings(ctx, next.set, diags)
 	if diags.HasError() {
 		return
 	}
@@ -244,7 +243,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	}
 	call.Settings, call.Unset = diffSettings(now.set, next.set)
 	err := p.cluster.planDataLoss(ctx, diags, fmt.Sprintf("the change of policy %s", next.name), call)
-	if err != nil && (!call.Create || reasonOf(err) != v1.Reason_POLICY_NOT_FOUND) { // older brokers ignore Create
+	if err != nil {
 		addSettingErrors(err, diags)
 		return
 	}
@@ -275,23 +274,6 @@ func (p *policy) describe(ctx context.Context, name string) (*v1.Policy, error) 
 	return resp.GetPolicy(), err
 }
 
-// rejectUnsupportedSettings fails on settings that an older broker would silently ignore.
-func (p *policy) rejectUnsupportedSettings(ctx context.Context, set *v1.PolicySettings, diags *diag.Diagnostics) {
-	known, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy",
-		func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, defaultPolicy) })
-	if err != nil {
-		diags.AddError(errorText(err), "")
-		return
-	}
-	for _, f := range settings.All {
-		if f.IsSet(set) && !f.IsSet(known.GetEffective()) {
-			diags.AddAttributeError(path.Root(f.Name),
-				fmt.Sprintf("%s %q: the broker at %s is too old for this setting: upgrade it, or remove the setting",
-					f.Name, f.Text(set), p.cluster.servers), "")
-		}
-	}
-}
-
 // addSettingErrors attaches each validation error to the first attribute that it names.
 func addSettingErrors(err error, diags *diag.Diagnostics) {
 	text, blamed := errorText(err), false
@@ -315,7 +297,6 @@ func addSettingErrors(err error, diags *diag.Diagnostics) {
 // Create implements resource.Resource.
 func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	next := readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
-	p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics)
 	if resp.Diagnostics.HasError() {
 		return
 	}
@@ -371,7 +352,6 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 // Update implements resource.Resource.
 func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	now, next := readPolicyModel(ctx, req.State, &resp.Diagnostics), readPolicyModel(ctx, req.Plan, &resp.Diagnostics)
-	p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics)
 	if resp.Diagnostics.HasError() {
 		return
 	}

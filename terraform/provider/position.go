@@ -57,16 +57,15 @@ func (g *group) readPosition(ctx context.Context, m groupModel) (_ position, exi
 // explainRestore indents the commands, because Terraform wraps all other lines.
 func (at position) explainRestore(m groupModel) string {
 	text := "An undelete of the topic does not restore this group, and a new group begins at `start`. "
-	byTime := "which skips no record but can redeliver some:\n  " + m.formatReset(at.backlogStart)
 	switch {
 	case at.undoCommand == "":
-		text += "Its exact position is unknown. To restore the group, run this command, " + byTime
+		text += "Its exact position is unknown. To restore the group, run this command, " +
+			"which skips no record but can redeliver some:\n  " + m.formatReset(at.backlogStart)
 	case at.isKafka:
 		text += "To restore the group, run this command. If an undelete has moved the Kafka offsets, " +
 			"add the number that it printed to each offset:\n  " + at.undoCommand
 	default:
-		text += "To restore the group, run:\n  " + at.undoCommand +
-			"\nAfter an undelete, brokers older than 0.8.0 refuse that cursor. In that case, run this command, " + byTime
+		text += "To restore the group, run:\n  " + at.undoCommand
 	}
 	return text + "\nThen import the group before you apply again."
 }

@@ -11,7 +11,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
 )
 
 // importedRanges is a key of the private state. It is set while ranges holds the number that an
@@ -30,8 +29,7 @@ func mergesRanges(ctx context.Context, now, next types.Int64, private privateSta
 	return next.ValueInt64() < now.ValueInt64() && len(imported) == 0
 }
 
-// planRanges warns of a merge. It rejects a resize that an old broker would silently ignore, or
-// that the feature level does not allow.
+// planRanges warns of a merge.
 func (t *topic) planRanges(ctx context.Context, now, next topicModel, private privateState, diags *diag.Diagnostics) {
 	name, at := now.Name.ValueString(), path.Root("ranges")
 	if next.Ranges.IsUnknown() {
@@ -48,21 +46,13 @@ func (t *topic) planRanges(ctx context.Context, now, next topicModel, private pr
 	switch {
 	case isMirror(found.GetTopic()):
 		refuseResizingMirror(at, found.GetTopic(), diags)
-		return
-	case has == 0:
-		diags.AddAttributeError(at,
-			fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
-				next.Ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
-		return
 	case mergesRanges(ctx, now.Ranges, next.Ranges, private):
 		diags.AddAttributeWarning(at,
 			fmt.Sprintf("the %d ranges of topic %s will be merged into %s", has, name, next.Ranges), "")
 	case next.Ranges.ValueInt64() < now.Ranges.ValueInt64():
 		diags.AddAttributeWarning(at, fmt.Sprintf("topic %s keeps its %d ranges, because the first change after an "+
 			"import merges none: to merge them, run malachi topic update %[1]s --ranges %[3]s", name, has, next.Ranges), "")
-		return
 	}
-	t.cluster.requireLevel(ctx, storage.LevelRangeSplits, diags)
 }
 
 // maxInitialRanges is the most ranges that CreateTopic accepts.

@@ -102,11 +102,7 @@ func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, dia
 		atRegistry(s.cluster, func(ctx context.Context, r *schemaclient.Client) (subjectFacts, error) {
 			return readFacts(ctx, r, m)
 		}))
-	if !answered {
-		return
-	}
-	s.cluster.requireLevel(ctx, storage.LevelSchemas, diags)
-	if diags.HasError() {
+	if !answered || diags.HasError() {
 		return
 	}
 	exists := len(f.versions) > 0

@@ -25,7 +25,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 )
 
 type topicModel struct {
@@ -197,11 +196,6 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 }
 
 func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Diagnostics) {
-	if hasKafkaPartitioner(next) {
-		t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
-	} else if next.KafkaPartitions.ValueInt64() > 0 || len(next.Overrides.Elements()) > 0 {
-		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
-	}
 	if next.Name.IsUnknown() {
 		return
 	}
@@ -400,11 +394,9 @@ func (m *topicModel) importPartitions(t *v1.Topic) {
 	}
 }
 
-// rangesOf returns the number of active ranges, rounded down to a power of two. Old brokers report
-// only the initial number.
+// rangesOf returns the number of active ranges, rounded down to a power of two.
 func rangesOf(t *v1.Topic) types.Int64 {
-	return types.Int64Value(
-		int64(1) << (bits.Len32(uint32(max(cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), 1))) - 1))
+	return types.Int64Value(int64(1) << (bits.Len32(uint32(max(t.GetActiveRanges(), 1))) - 1))
 }
 
 // Read implements resource.Resource.
@@ -417,6 +409,10 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 	// One range is enough: the page bounds what a topic with thousands of them costs.
 	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
 		func(ctx context.Context) (*v1.DescribeTopicResponse, error) {
+			// A user without the role view may learn the level only from a topic.
+			if err := t.cluster.CheckLevel(ctx, m.Name.ValueString()); err != nil {
+				return nil, err
+			}
 			return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{
 				Name: m.Name.ValueString(), Page: &v1.PageRequest{PageSize: 1},
 			})

@@ -2,15 +2,11 @@ package provider
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"maps"
 	"slices"
 
-	"connectrpc.com/connect/v2"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
-	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
@@ -55,15 +51,6 @@ func (c *cluster) checkTopicChange(ctx context.Context, change topicChange, diag
 	}
 	preview, err := callWithRetry(ctx, c, callTimeout, "preview topic",
 		func(ctx context.Context) (*v1.PreviewTopicResponse, error) { return c.Admin().PreviewTopic(ctx, call) })
-	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
-		if len(change.update.GetOverrides()) > 0 || change.update.KafkaPartitions != nil {
-			diags.AddWarning(
-				fmt.Sprintf("the change of topic %s was not checked for data loss", change.update.GetName()),
-				"A broker before 0.7.0 cannot list the risks of overrides and partitions.",
-			)
-		}
-		return
-	}
 	if err != nil && reasonOf(err) != v1.Reason_POLICY_NOT_FOUND { // planBind has warned of that
 		diags.AddError(errorText(err), "")
 	}

@@ -18,7 +18,7 @@ const deletedTopicsPage = 1000
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
 // reportDeletion warns of a topic's deleted records, and says whether they can be recovered. found
-// is nil if the topic could not be described. Older brokers send an empty response.
+// is nil if the topic could not be described.
 func reportDeletion(
 	name string, found *v1.DescribeTopicResponse, resp *v1.DeleteTopicResponse, diags *diag.Diagnostics,
 ) {
@@ -62,8 +62,8 @@ func (c *cluster) warnOfDeletedTopic(ctx context.Context, name string, diags *di
 	}
 }
 
-// listUndeletable returns the undelete deadlines by name. It ignores errors, because an older
-// broker lacks the call, and managing topics does not need the right to list the deleted ones.
+// listUndeletable returns the undelete deadlines by name. It ignores errors, because managing
+// topics does not need the right to list the deleted ones.
 func (c *cluster) listUndeletable(ctx context.Context) map[string]time.Time {
 	deadlines := map[string]time.Time{}
 	list := &v1.ListDeletedTopicsRequest{Page: &v1.PageRequest{PageSize: deletedTopicsPage}}

@@ -171,8 +171,7 @@ func TestPlanWarnsOfTakingTheNameOfADeletedTopic(t *testing.T) {
 // deletions is a broker without topics, which refuses to list the deleted ones.
 type deletions struct {
 	malachiv1connect.UnimplementedAdminServiceHandler
-	refusal error
-	calls   atomic.Int32
+	calls atomic.Int32
 }
 
 func (*deletions) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
@@ -183,22 +182,17 @@ func (d *deletions) ListDeletedTopics(
 	context.Context, *v1.ListDeletedTopicsRequest,
 ) (*v1.ListDeletedTopicsResponse, error) {
 	d.calls.Add(1)
-	return nil, d.refusal
+	return nil, rpc.Fail(v1.Reason_PERMISSION_DENIED, nil, "needs view")
 }
 
 func TestPlanListsDeletedTopicsOnceAndIgnoresARefusal(t *testing.T) {
-	_, unimplemented := malachiv1connect.UnimplementedAdminServiceHandler{}.ListDeletedTopics(t.Context(), nil)
-	for _, refusal := range []error{unimplemented, rpc.Fail(v1.Reason_PERMISSION_DENIED, nil, "needs view")} {
-		broker := &deletions{refusal: refusal}
-		web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: broker}, rpc.Deps{
-			Logger: slog.New(slog.DiscardHandler),
-		}))
-		t.Cleanup(web.Close)
-		w := newWorkspace(t, web.URL)
-		w.configure("resource \"malachi_topic\" \"t\" {\n  count = 5\n  name = \"t${count.index}\"\n}\n")
-		w.wantNoWarning(w.plan(changes))
-		if got := broker.calls.Load(); got != 1 {
-			t.Errorf("after %v: got %d calls, want 1", refusal, got)
-		}
+	broker := &deletions{}
+	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: broker}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
+	t.Cleanup(web.Close)
+	w := newWorkspace(t, web.URL)
+	w.configure("resource \"malachi_topic\" \"t\" {\n  count = 5\n  name = \"t${count.index}\"\n}\n")
+	w.wantNoWarning(w.plan(changes))
+	if got := broker.calls.Load(); got != 1 {
+		t.Errorf("got %d calls, want 1", got)
 	}
 }

@@ -18,7 +18,6 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/storage"
 )
 
 // user manages a user with all its grants, credentials and limits.
@@ -162,32 +161,6 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &now)...)
 		u.cluster.markManaged("user", now.ValueString())
 	}
-	var conditions types.Set
-	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("oidc"), &conditions)...)
-	var ranges types.Int64
-	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("ranges"), &ranges)...)
-	planned := access.User{Name: next.ValueString(), Limits: access.Limits{Ranges: uint32(ranges.ValueInt64())}}
-	for _, element := range conditions.Elements() {
-		text, _ := element.(types.String) // empty if it is unknown
-		planned.Claims = append(planned.Claims, text.ValueString())
-	}
-	for _, action := range []access.Action{access.Transaction, access.Subject} {
-		var patterns types.Set
-		resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root(action.String()), &patterns)...)
-		if len(patterns.Elements()) > 0 {
-			planned.Grants = append(planned.Grants, access.Grant{Action: action})
-		}
-	}
-	level := planned.Level()
-	var certificates types.Set
-	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("certificates"), &certificates)...)
-	password, _ := readPassword(ctx, req.Config, &resp.Diagnostics)
-	if !password.IsNull() || len(certificates.Elements()) > 0 {
-		level = max(level, storage.LevelKafkaCredentials)
-	}
-	if level > storage.LevelAccessControl {
-		u.cluster.requireLevel(ctx, level, &resp.Diagnostics)
-	}
 	if resp.Diagnostics.HasError() || next.IsUnknown() || u.cluster.isManaged("user", next.ValueString()) {
 		return
 	}
@@ -197,9 +170,7 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 	case !answered:
 	case err == nil:
 		reportUserExists(next.ValueString(), &resp.Diagnostics)
-	case reasonOf(err) == v1.Reason_USER_NOT_FOUND:
-		u.cluster.requireLevel(ctx, storage.LevelAccessControl, &resp.Diagnostics)
-	default:
+	case reasonOf(err) != v1.Reason_USER_NOT_FOUND:
 		resp.Diagnostics.AddError(errorText(err), "")
 	}
 }

@@ -87,14 +87,7 @@ base64 -d <<<"$setup" >/run/malachi-setup
 patiently bash -euo pipefail /run/malachi-setup
 systemctl daemon-reload
 systemctl enable --now malachi-disk.service # refresh may check the data directory
-# An earlier version refuses to start with a slot. Other errors, such as missing certificates, are
-# expected here.
-if ! faults=$(MALACHI_SLOT=$slot malachi server --check --config /etc/malachi/server.yaml 2>&1) &&
-  [[ $faults == *MALACHI_SLOT* ]]; then
-  echo "starting without a slot, so old brokers must be decommissioned manually: $faults" >&2
-else
-  printf 'slot: "%s"\n' "$slot" >>/etc/malachi/server.yaml
-fi
+printf 'slot: "%s"\n' "$slot" >>/etc/malachi/server.yaml
 (umask 077 && base64 -d <<<"$refresh" >/etc/malachi/refresh.sh)
 patiently bash -euo pipefail /etc/malachi/refresh.sh
 systemctl enable --now malachi-refresh.timer
