@@ -353,3 +353,13 @@ func get(t *testing.T, url string) ([]byte, error) {
 	body, err := io.ReadAll(res.Body)
 	return body, errors.Join(err, res.Body.Close())
 }
+
+func TestProgramDoesNotLinkTheBroker(t *testing.T) {
+	linked, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
+	check(t, err)
+	for _, unwanted := range []string{"github.com/lni/dragonboat", "malachi/services/broker"} {
+		if bytes.Contains(linked, []byte(unwanted)) {
+			t.Errorf("the program links %s", unwanted)
+		}
+	}
+}
