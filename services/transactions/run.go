@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 )
 
 const (
@@ -33,6 +34,8 @@ type watch struct {
 	// ages counts only the time in which this broker has led the shard. A timeout can lose the
 	// records of a sink, so an outage must not cause it.
 	ages map[phase]time.Duration
+	// started is when this broker began to serve.
+	started storage.Time
 	// expiredAt is when idle records were last expired.
 	expiredAt time.Time
 	trimmer   trimmer
@@ -43,7 +46,7 @@ type watch struct {
 func (s *Service) Run(ctx context.Context) {
 	defer s.work.Stop()
 	// The trimmer's state outlives a restart of the loop, because a trim can still be running.
-	w := &watch{}
+	w := &watch{started: now()}
 	jobs.Run(ctx, "transaction-timeouts", func(ctx context.Context) { s.watchLoop(ctx, w) })
 }
 
@@ -119,7 +122,7 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 	// An expired ID no longer deduplicates retries, so a broker with a wrong clock must not expire
 	// any.
 	if time.Since(w.expiredAt) > expireEvery && s.deps.ClockFault() == "" {
-		expired := table.ListExpired(now(), maxExpired)
+		expired := table.ListExpired(now(), w.started, maxExpired)
 		// After an error or a full command, the next tick continues.
 		if len(expired) == 0 || (s.cp.ExpireTransactions(ctx, expired) == nil && len(expired) < maxExpired) {
 			w.expiredAt = time.Now()

@@ -301,7 +301,10 @@ func (r *Record) isDisposable() bool { return !r.Native && r.Serial == 2 && r.La
 
 // ListExpired returns up to limit records that are due for Expire. While the table is more than
 // half full, it also returns the oldest idle records of the user who holds the most bytes.
-func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
+//
+// No record expires by maxIdle until the caller has run for minIdle. Otherwise a long outage would
+// expire the record of a producer that is about to retry.
+func (t *Table) ListExpired(now, started storage.Time, limit int) (expired []Stamped) {
 	if t == nil || t.all.Len() == 0 {
 		return nil
 	}
@@ -316,7 +319,7 @@ func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
 		switch {
 		case r.State != Idle, isRecent:
 			// A retry may still need the record to learn its outcome.
-		case idle > maxIdle || strings.HasPrefix(r.ID, PrivatePrefix):
+		case (idle > maxIdle && now-started > minIdle) || strings.HasPrefix(r.ID, PrivatePrefix):
 			due, excess = append(due, r), excess-r.Size()
 		case excess > 0 && r.Owner == largestOwner:
 			candidates = append(candidates, r)

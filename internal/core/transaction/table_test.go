@@ -229,10 +229,13 @@ func TestOnlyIdleAndUnchangedRecordsExpire(t *testing.T) {
 	for _, r := range []Record{{ID: "idle"}, {ID: "open", State: Open}, {ID: "reused"}, {ID: PrivatePrefix + "m"}} {
 		expect(t, "store", s.store(r), nil)
 	}
-	if due := s.table.ListExpired(minIdle+1, 10); len(due) != 1 || due[0].ID != PrivatePrefix+"m" {
+	if due := s.table.ListExpired(minIdle+1, 0, 10); len(due) != 1 || due[0].ID != PrivatePrefix+"m" {
 		t.Errorf("due after an hour: %v", due)
 	}
-	due := s.table.ListExpired(maxIdle+1, 10)
+	if due := s.table.ListExpired(maxIdle+1, maxIdle, 10); len(due) != 1 || due[0].ID != PrivatePrefix+"m" {
+		t.Errorf("got %v right after an outage of a week, want only the private record", due)
+	}
+	due := s.table.ListExpired(maxIdle+1, 0, 10)
 	expect(t, "store", s.store(Record{ID: "reused"}), nil)
 	var left []string
 	for r := range s.table.Expire(due).All("") {
@@ -250,7 +253,7 @@ func TestFullTableKeepsItsRunningProducers(t *testing.T) {
 	expect(t, "renew", s.store(Record{ID: "billing", Identity: who, Time: s.now}), nil)
 	for n := 0; s.store(Record{ID: fmt.Sprintf("sink%0490d", n)}) == nil; n++ {
 	}
-	table := s.table.Expire(s.table.ListExpired(3*hour, MaxBytes))
+	table := s.table.Expire(s.table.ListExpired(3*hour, 0, MaxBytes))
 	if _, bytes := table.Count(); table.Find("billing").Stamp == 0 || bytes > MaxBytes/2 || bytes < MaxBytes/2-1000 {
 		t.Errorf("after the expiry, %d bytes are left, and the newest ID is %+v", bytes, table.Find("billing"))
 	}
@@ -280,7 +283,7 @@ func TestDisposableIDsDoNotFillTheTable(t *testing.T) {
 			sink.ID = fmt.Sprintf("%02d%0490d", minute, n)
 			expect(t, "a new ID", s.store(sink), nil)
 		}
-		s.table = s.table.Expire(s.table.ListExpired(sink.Time, MaxBytes))
+		s.table = s.table.Expire(s.table.ListExpired(sink.Time, 0, MaxBytes))
 	}
 	for _, id := range []string{"billing", "waiting"} {
 		if s.table.Find(id).Stamp == 0 {
