@@ -19,6 +19,9 @@ const CurrentLevel Level = 24
 // the floor when it starts. Only code that reads stored data needs to know the levels up to it.
 const FloorLevel Level = 23
 
+// FloorRelease is the first version that supports FloorLevel.
+const FloorRelease = "0.8.0"
+
 // LevelIf returns the level of a feature if it is used, and otherwise the first level.
 func LevelIf(isUsed bool, level Level) Level {
 	if isUsed {

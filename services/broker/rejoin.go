@@ -56,7 +56,7 @@ func (b *Broker) watchRecoveries(ctx context.Context) {
 		online := map[start]bool{}
 		for _, m := range b.members.Members() {
 			peer := start{m.ID, m.Boot}
-			if online[peer] = settled[peer] || m.Self || m.Level < storage.LevelReplicaNumbers; online[peer] {
+			if online[peer] = settled[peer] || m.Self; online[peer] {
 				continue
 			}
 			err := b.compareHistory(ctx, m.ID)

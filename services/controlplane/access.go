@@ -2,11 +2,9 @@ package controlplane
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/storage"
 )
 
 // ChangeAccess durably applies the change that plan derives from the current access state, and
@@ -18,9 +16,6 @@ func (c *Core) ChangeAccess(
 ) (*access.State, error) {
 	ctx, cancel := c.host.WithCommandTimeout(ctx)
 	defer cancel()
-	if err := c.checkFeatureLevel(ctx, storage.LevelAccessControl); err != nil {
-		return nil, fmt.Errorf("access control: %w", err)
-	}
 	for {
 		st, err := c.ReadState(ctx)
 		if err != nil {
@@ -45,13 +40,13 @@ func (c *Core) ChangeAccess(
 	}
 }
 
-// SetSealingKey stores or drops a sealing key. Errors: *LevelError, storage.ErrTooLarge,
-// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// SetSealingKey stores or drops a sealing key. Errors: storage.ErrTooLarge, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c *Core) SetSealingKey(ctx context.Context, k access.SealingKey) error {
 	return c.applyRoot(ctx, &root.SetSealingKey{SealingKey: k})
 }
 
-// RestoreUsers gives a cluster without users those of a backup. Errors: *LevelError,
+// RestoreUsers gives a cluster without users those of a backup. Errors:
 // storage.ErrConflict (which can be with this same command), storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
 func (c *Core) RestoreUsers(ctx context.Context, cmd root.RestoreUsers) error {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -81,6 +80,9 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 		return Admission{}, fmt.Errorf("the cluster is at feature level %d, but the broker supports only %d: %w",
 			l, req.Level, storage.ErrNewerFormat)
 	}
+	if req.Again && c.core.CachedState().Level < storage.FloorLevel { // skipGenerations needs the floor
+		return Admission{}, fmt.Errorf("this broker is still starting: %w", storage.ErrUnavailable)
+	}
 	// Both commands are idempotent, so a failure between them only needs a retry. A request with a
 	// boot number also registers the start. That rejects a cloned or rolled-back disk before the
 	// broker opens its Raft log (INV-D9).
@@ -121,20 +123,15 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	return a, nil
 }
 
-// skipGenerations raises the lowest replica number of an admitted broker to minNumber, or as far as
-// the feature level allows. Other survivors can still be replicating the omitted history to its
-// former replica IDs (INV-F4), and the Raft library panics if an empty replica gets their commit
-// index. Their cluster gets the same request, and changes nothing because the broker has started
-// there.
+// skipGenerations raises the lowest replica number of an admitted broker to minNumber. Other
+// survivors can still be replicating the omitted history to its former replica IDs (INV-F4), and
+// the Raft library panics if an empty replica gets their commit index. Their cluster gets the same
+// request, and changes nothing because the broker has started there.
 func (c Brokers) skipGenerations(ctx context.Context, id storage.BrokerID, minNumber uint32) error {
 	for {
-		st := c.core.CachedState()
-		b, known := st.Broker(id)
-		retire := &root.RetireReplicas{ID: id, ExpectGeneration: b.Generation}
-		if st.Level >= storage.LevelSkippedGenerations {
-			retire.To = max(minNumber, root.MaxGeneration)
-		}
-		if !known || b.Boot > 0 || b.Generation >= max(retire.To, root.MaxGeneration) {
+		b, known := c.core.CachedState().Broker(id)
+		retire := &root.RetireReplicas{ID: id, ExpectGeneration: b.Generation, To: max(minNumber, root.MaxGeneration)}
+		if !known || b.Boot > 0 || b.Generation >= retire.To {
 			return nil
 		}
 		err := c.core.applyRoot(ctx, retire)
@@ -219,42 +216,6 @@ func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)
 	}
 	return c.core.applyRoot(ctx, &root.RemoveBroker{ID: id})
-}
-
-// RaiseLevel raises the feature level. Every broker, even an offline one, must have advertised
-// support. It is idempotent. Errors: storage.ErrConflict (a broker has not), storage.ErrInvalid,
-// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
-	st, err := c.core.readRoot(ctx)
-	if err == nil {
-		var res root.Result
-		if res, err = c.core.proposeRoot(ctx, &root.SetLevel{Expect: st.Level, To: to}); err == nil {
-			err = rootError(res)
-		}
-		if older := listOlderBrokers(st, to); res.Outcome == root.OutcomeConflict && older != "" {
-			err = fmt.Errorf("these brokers last ran a version without it: %s; restart them with a newer version, "+
-				"or decommission those that are permanently lost: %w", older, storage.ErrConflict)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("raise the feature level to %d: %w", to, err)
-	}
-	return nil
-}
-
-// listOlderBrokers names the first few brokers that do not support a feature level.
-func listOlderBrokers(st *root.State, level storage.Level) string {
-	const maxNamed = 5
-	var names []string
-	for _, b := range st.Brokers {
-		if b.AdvertisedLevel < level {
-			names = append(names, fmt.Sprintf("%s (level %d)", b.ID, b.AdvertisedLevel))
-		}
-	}
-	if more := len(names) - maxNamed; more > 0 {
-		names = append(names[:maxNamed], fmt.Sprintf("and %d more", more))
-	}
-	return strings.Join(names, ", ")
 }
 
 // ReadBrokers returns all registered brokers by id, with a linearizable read. Errors:

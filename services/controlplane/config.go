@@ -38,7 +38,8 @@ type Config struct {
 	// InitialBrokers is the number of founders. The initial replication factor is this or 3,
 	// whichever is lower. It applies only at bootstrap. Default 1.
 	InitialBrokers int
-	// InitialLevel is the feature level of a new cluster. Default Deps.Level.
+	// InitialLevel is the feature level of a new cluster, until Register raises it to the floor.
+	// Default Deps.Level.
 	InitialLevel storage.Level
 	// Enforce makes a new cluster enforce access control. It applies only at bootstrap.
 	Enforce bool
@@ -187,8 +188,8 @@ type Deps struct {
 	// Impaired reports whether a broker, which may be this one, runs but should
 	// not lead a group. It must not block. Default: none is.
 	Impaired func(storage.BrokerID) bool
-	// Probe calls Reconciler.Replica on another broker before a membership change. A boot of 0
-	// without an error means a running broker of an older version. Default: rely on Alive.
+	// Probe calls Reconciler.Replica on another broker before a membership change. Default: rely
+	// on Alive.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask calls Reconciler.Numbers for this broker on all known peers, and waits up to timeout for
 	// each. It is optional.

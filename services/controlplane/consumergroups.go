@@ -15,20 +15,12 @@ import (
 type ConsumerGroups struct{ core *Core }
 
 // ChangeGroup applies a change to a consumer group and returns the result, or nil if the group was
-// deleted. A zero Time defaults to now. Owner and Replaced are ignored below their feature levels.
-// Errors: those of package group, storage.ErrConflict (for group.ErrOvertaken),
-// storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, *LevelError,
+// deleted. A zero Time defaults to now. Errors: those of package group, storage.ErrConflict (for
+// group.ErrOvertaken), storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge,
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error) {
 	if change.Time == 0 {
 		change.Time = c.core.now()
-	}
-	level := c.core.CachedState().Level
-	if level < storage.LevelGroupShares {
-		change.Owner = 0
-	}
-	if level < storage.LevelReplacedOffsets {
-		change.Replaced = nil
 	}
 	res, err := c.core.applyRangeCommand(ctx, change.TopicName, &metadata.ChangeGroups{
 		Changes: []metadata.GroupChange{change},

@@ -29,13 +29,10 @@ type Consent struct {
 }
 
 // checkCanHold returns an error if the deletion in a protected topic cannot be held.
-func (c Consent) checkCanHold(st *root.State, topic string) error {
+func (c Consent) checkCanHold(topic string) error {
 	switch {
 	case c.Confirmed:
 		return nil
-	case st.Level < storage.LevelHolds:
-		return fmt.Errorf("the change can delete records of the protected topic %s: confirm it (--yes in the CLI), "+
-			"or let the cluster hold the deletion for a day: %w", topic, &LevelError{storage.LevelHolds, st.Level})
 	case c.ClockFault != "":
 		return fmt.Errorf("the deletion in the protected topic %s cannot be held, because this broker distrusts "+
 			"its clock (%s): use another broker, or confirm the change: %w", topic, c.ClockFault, storage.ErrUnavailable)
@@ -45,13 +42,13 @@ func (c Consent) checkCanHold(st *root.State, topic string) error {
 
 // checkPolicyHolds is checkCanHold for all topics that a change of the policies affects.
 func (c Policies) checkPolicyHolds(ctx context.Context, change root.Change, consent Consent) error {
-	if consent.checkCanHold(change.Before, "") == nil {
+	if consent.checkCanHold("") == nil {
 		return nil
 	}
 	topics, _ := c.ReadOrCachedTopics(ctx)
 	for _, r := range change.Reductions(topics) {
 		if r.Topic.DeletionProtection {
-			return consent.checkCanHold(change.Before, r.Topic.Name)
+			return consent.checkCanHold(r.Topic.Name)
 		}
 	}
 	return nil
@@ -108,7 +105,7 @@ func (c TopicCache) CachedHolds() (out []root.Reduction) {
 // stale version only holds the topic needlessly.
 func (c Topics) initialHold(s topicconfig.Settings) (h retainrules.Hold) {
 	st := c.core.CachedState()
-	if s.DeletionProtection && st.Level >= storage.LevelHolds {
+	if s.DeletionProtection {
 		h.PolicyVersion = st.PolicyVersion
 	}
 	t := &metadata.Topic{Policy: s.Policy, Overrides: s.Overrides}
@@ -129,10 +126,8 @@ func (c Topics) addHold(ctx context.Context, u TopicUpdate, t *metadata.Topic, c
 	}
 	hold := root.Change{Before: st, After: st, Time: c.core.now()}.HoldAfter(t, cmd.ApplyTo(t), rebinds && u.Confirmed)
 	if hold.End != 0 && cmd.ApplyTo(t).DeletionProtection {
-		err = u.checkCanHold(st, t.Name)
+		err = u.checkCanHold(t.Name)
 	}
-	if st.Level >= storage.LevelHolds {
-		cmd.Hold = hold
-	}
+	cmd.Hold = hold
 	return err
 }

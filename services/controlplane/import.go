@@ -2,11 +2,9 @@ package controlplane
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
-	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -110,27 +108,22 @@ func (c Topics) importGroups(
 ) error {
 	for len(groups) > 0 {
 		n, size := 0, 0
-		// A name that needs a higher feature level must not fail the other groups of its command.
-		free := group.NeedsLevelNames(groups[0].Group)
-		for n < len(groups) && size < importBytes && group.NeedsLevelNames(groups[n].Group) == free {
+		for n < len(groups) && size < importBytes {
 			size += segmentBytes + len(groups[n].Group) + len(groups[n].Start)*positionBytes
 			size += len(groups[n].Offsets)*positionBytes + groups[n].Offsets.CountMetadata()
 			n++
 		}
 		res, err := c.core.applyRangeCommand(ctx, name, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})
-		low := (*LevelError)(nil)
-		if err != nil && !errors.As(err, &low) {
+		if err == nil && len(res.Groups) != n {
+			err = fmt.Errorf("%d results of %d changes: %w", len(res.Groups), n, storage.ErrCorrupt)
+		}
+		if err != nil {
 			return fmt.Errorf("consumer groups: %w", err)
 		}
 		for i, g := range groups[:n] {
-			if err == nil && i < len(res.Groups) {
-				if why := commandError(metadata.Result{
-					Outcome: res.Groups[i].Outcome, Detail: res.Groups[i].Detail,
-				}); why != nil {
-					refused(g.Group, why)
-				}
-			} else {
-				refused(g.Group, err)
+			result := metadata.Result{Outcome: res.Groups[i].Outcome, Detail: res.Groups[i].Detail}
+			if why := commandError(result); why != nil {
+				refused(g.Group, why)
 			}
 		}
 		groups = groups[n:]

@@ -10,14 +10,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Below the required feature level, the topic is imported without them and the result reports it.
 func TestImportIncludesConsumerGroups(t *testing.T) {
 	t.Parallel()
-	n := newNode(t)
-	n.deps.Level = storage.FirstLevel
-	_ = n.start().Close()
-	n.deps.Level = storage.CurrentLevel // a newer version in a cluster bootstrapped by an older one
-	c := n.start()
+	c := newNode(t).start()
 	bring := func(name string) (topic *metadata.Topic, refused []error) {
 		t.Helper()
 		uid := storage.TopicUID{name[0], 1}
@@ -46,13 +41,6 @@ func TestImportIncludesConsumerGroups(t *testing.T) {
 			t.Fatal(err)
 		}
 		return topic, refused
-	}
-	low := (*LevelError)(nil)
-	if _, refused := bring("a"); len(refused) != 2000 || !errors.As(refused[0], &low) {
-		t.Errorf("at level 1: %d groups are refused, %v", len(refused), refused)
-	}
-	if err := c.RaiseLevel(t.Context(), storage.CurrentLevel); err != nil {
-		t.Fatal(err)
 	}
 	topic, refused := bring("b")
 	if len(refused) != 1 || !errors.Is(refused[0], storage.ErrInvalid) {

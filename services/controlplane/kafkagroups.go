@@ -16,13 +16,9 @@ import (
 )
 
 // PutKafkaGroup stores or deletes the membership of a Kafka group, and sets its time. Errors:
-// storage.ErrConflict, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// storage.ErrConflict, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafkaGroup) error {
 	cmd.Record.Time = c.core.now()
-	if c.core.CachedState().Level < storage.LevelGroupShares {
-		cmd.Owner = 0
-	}
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)
 }
 

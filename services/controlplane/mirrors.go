@@ -32,11 +32,7 @@ func (c Topics) PromoteMirror(ctx context.Context, topic *metadata.Topic, isSour
 
 // CheckNewMirror returns the error that CreateTopic would return for a mirror. It reserves nothing.
 func (c Topics) CheckNewMirror(ctx context.Context, n NewTopic) error {
-	cmd, err := c.planTopic(ctx, n)
-	if err == nil {
-		err = c.core.checkFeatureLevel(ctx, metadata.LevelOf(cmd))
-	}
-	if err != nil {
+	if _, err := c.planTopic(ctx, n); err != nil {
 		return err
 	}
 	view, holder, err := c.core.readTopic(ctx, n.Name)

@@ -40,7 +40,7 @@ func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePoli
 	if !u.IsCopy {
 		st.ImplyRetention(cmd, u.IsDeclarative)
 	}
-	if st.Level >= storage.LevelHolds && u.MayDelete() {
+	if u.MayDelete() {
 		cmd.Confirmed = u.Confirmed
 		if u.ClockFault == "" { // a wrong time could end other holds
 			cmd.Time = now

@@ -36,44 +36,6 @@ func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	return nil, stopped // a stopped machine returns no result
 }
 
-// LevelError rejects an operation that needs a higher feature level. It wraps storage.ErrConflict.
-type LevelError struct {
-	Needs, Cluster storage.Level
-}
-
-// Error says what to do.
-func (e *LevelError) Error() string {
-	return fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, "+
-		"then run `malachi cluster level %d`",
-		e.Needs, e.Cluster, e.Needs)
-}
-
-// Unwrap returns storage.ErrConflict.
-func (e *LevelError) Unwrap() error { return storage.ErrConflict }
-
-// CheckLevel returns a LevelError if the cluster is below a feature level, or the error of read.
-//
-// The level never falls, so a cached state can prove that it is high enough. Otherwise the level
-// may just have been raised, and CheckLevel calls read for the current state.
-func CheckLevel(
-	ctx context.Context, needs storage.Level, cached *root.State, read func(context.Context) (*root.State, error),
-) error {
-	if needs <= max(cached.Level, storage.FirstLevel) {
-		return nil
-	}
-	st, err := read(ctx)
-	if err == nil && needs > st.Level {
-		err = &LevelError{Needs: needs, Cluster: st.Level}
-	}
-	return err
-}
-
-// checkFeatureLevel returns a LevelError if the cluster is below the feature level of a command.
-// Proposing such a command would stop every broker that runs an older version.
-func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error {
-	return CheckLevel(ctx, needs, c.CachedState(), c.readRoot)
-}
-
 func (c *Core) proposeRoot(ctx context.Context, cmd root.Command) (root.Result, error) {
 	if _, setsLevel := cmd.(*root.Found); !setsLevel {
 		if err := c.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil {

@@ -201,9 +201,6 @@ func (rc *Reconciler) storeRecoveries(a Assignment) error {
 // member can tell a survivor to replace its replica, so each must know the group's recoveries: the
 // broker that ran them may be offline or removed by then (INV-F4).
 func (rc *Reconciler) lacksRecoveries(shard uint64) bool {
-	if rc.core.CachedState().Level < storage.LevelReplicaNumbers {
-		return false // a recovery raises the level, and peers of version 0.1.0 cannot be asked
-	}
 	v, _ := rc.groups.getView(shard)
 	_, joining := rc.core.host.Numbers.JoinState(shard)
 	return joining && !v.knowsRecoveries && rc.core.deps.Ask != nil && rc.core.host.MayBeRecovered(shard)

@@ -21,10 +21,11 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 	defer done()
 	t := time.NewTicker(rc.core.cfg.ElectionTimeout)
 	defer t.Stop()
+	anyBroker := func(root.Broker) bool { return true }
 	for {
 		left := 0
 		for _, r := range rc.core.listReplicas() {
-			if rc.core.isLocalReplica(r.Leader) && rc.transferLeadership(ctx, r.Shard) {
+			if rc.core.isLocalReplica(r.Leader) && rc.transferLeadership(ctx, r.Shard, anyBroker) {
 				left++
 			}
 		}
@@ -42,8 +43,9 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 	}
 }
 
-// transferLeadership requests the transfer of one group. It returns false if there is no candidate.
-func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool {
+// transferLeadership requests the transfer of one group to a live voter that isEligible accepts. It
+// returns false if there is no candidate.
+func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64, isEligible func(root.Broker) bool) bool {
 	v, fresh := rc.groups.getView(shard)
 	if !fresh {
 		var err error
@@ -58,7 +60,7 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 	for _, r := range v.members.Voters {
 		b, known := st.Broker(r.Broker)
 		isCandidate := known && r.Broker != rc.core.id.Broker && rc.isAlive(r.Broker) && b.State != root.BrokerDraining
-		if isCandidate && (to.Broker == 0 || b.RegisterTime < since) {
+		if isCandidate && isEligible(b) && (to.Broker == 0 || b.RegisterTime < since) {
 			to, since = r, b.RegisterTime
 		}
 	}

@@ -255,9 +255,6 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 			"group", raft.GroupName(shard), "broker", r.Broker, "err", err)
 		return false
 	}
-	if boot == 0 { // an older version reports only its identity
-		return known && b.Ready() && b.AdvertisedLevel < storage.LevelReplicaNumbers
-	}
 	return known && boot == b.Boot
 }
 
@@ -265,7 +262,7 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Observation {
 	health := placement.ByID(rc.core.deps.Brokers())
 	s := voters.Observation{
-		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= storage.LevelReplicaNumbers,
+		Leader: self, Removed: st.WasRemoved,
 		IsRunning: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
 		IsOverdue: func(b storage.BrokerID) bool { return health[b].Absent && health[b].Overdue },
 		SpreadBy:  st.Policy.SpreadBy, Key: placement.KeyOfGroup(r.Shard),
@@ -273,15 +270,14 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 	for _, b := range st.Brokers {
 		leaving := b.State == root.BrokerDecommissioning
 		s.Brokers = append(s.Brokers, voters.Broker{
-			ID:             b.ID,
-			Since:          b.AdmitTime,
-			Leaving:        leaving,
-			Free:           leaving && rc.canLeaveGroup(r, b.ID),
-			Expected:       b.Boot == 0,
-			MinNumber:      b.Generation,
-			ExitsOnRemoval: b.AdvertisedLevel < storage.LevelReplicaNumbers,
-			Settling:       !health[b.ID].Stable(),
-			Attributes:     b.Attributes,
+			ID:         b.ID,
+			Since:      b.AdmitTime,
+			Leaving:    leaving,
+			Free:       leaving && rc.canLeaveGroup(r, b.ID),
+			Expected:   b.Boot == 0,
+			MinNumber:  b.Generation,
+			Settling:   !health[b.ID].Stable(),
+			Attributes: b.Attributes,
 		})
 	}
 	return s

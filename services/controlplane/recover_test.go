@@ -259,32 +259,6 @@ func TestRecoverUsesTheMostCurrentSurvivor(t *testing.T) {
 	cl.agree(topics)
 }
 
-// The lost brokers ran an older version, which held the feature level back.
-func TestRecoverAtLevelOne(t *testing.T) {
-	t.Parallel()
-	cl := newCluster(t)
-	cl.level = storage.FirstLevel
-	for range 3 {
-		cl.start(cl.add())
-	}
-	cl.settled(3, 0)
-	topics := map[string]storage.TopicUID{"a": cl.nodes[0].create("a").UID}
-	cl.agree(topics)
-	for _, p := range cl.nodes {
-		p.kill()
-	}
-	cl.level = 0
-	left := cl.nodes[2]
-	if _, err := left.recovered(nil, true); err != nil {
-		t.Fatal(err)
-	}
-	cl.start(left)
-	cl.agree(topics)
-	if st := left.cp.CachedState(); st.Level != storage.LevelReplicaNumbers || len(st.Brokers) != 1 {
-		t.Fatalf("level %d, %+v", st.Level, st.Brokers)
-	}
-}
-
 func TestRecoverNothing(t *testing.T) {
 	t.Parallel()
 	cl := newCluster(t)

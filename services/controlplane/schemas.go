@@ -33,11 +33,8 @@ func (c Schemas) ReadSchemas(ctx context.Context) (*registry.Table, error) {
 
 // ChangeSchemas replaces the current registry by the table that plan derives from it, unless that
 // is the same. plan is called again whenever another change came first. That can be this one, if
-// its proposal was repeated. Errors: those of plan, *LevelError, storage.ErrOutcomeUnknown.
+// its proposal was repeated. Errors: those of plan, storage.ErrOutcomeUnknown.
 func (c Schemas) ChangeSchemas(ctx context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
-	if err := c.core.checkFeatureLevel(ctx, storage.LevelSchemas); err != nil {
-		return fmt.Errorf("the schema registry: %w", err)
-	}
 	for {
 		current, err := c.ReadSchemas(ctx)
 		if err != nil {

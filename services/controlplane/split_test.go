@@ -298,23 +298,6 @@ func TestRetriedSplitAddsOneVnode(t *testing.T) {
 	}
 }
 
-func TestSplitNeedsItsFeatureLevel(t *testing.T) {
-	t.Parallel()
-	cl := newCluster(t)
-	cl.level = storage.LevelShardSplits - 1
-	p := cl.add()
-	cl.start(p)
-	_, startErr := p.cp.Splitter.Start(t.Context(), SplitRequest{Nonce: metadata.Nonce{1}})
-	for _, err := range []error{startErr, p.cp.Splitter.Cancel(t.Context(), 0)} {
-		if !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), "`malachi cluster level 5`") {
-			t.Fatalf("below the level: %v", err)
-		}
-	}
-	if list, err := p.cp.Splitter.List(t.Context()); err != nil || len(list) != 4 {
-		t.Fatalf("got %+v, %v; want 4 results", list, err)
-	}
-}
-
 func TestRecoverDuringSplit(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M3", "INV-M14")

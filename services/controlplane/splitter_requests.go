@@ -31,12 +31,9 @@ type SplitStatus struct {
 //
 // Errors: storage.ErrVnodeNotFound, storage.ErrTokenOutOfRange, storage.ErrTokenTaken,
 // storage.ErrSplitInProgress, storage.ErrArcTooLarge, storage.ErrTooLarge (too many vnodes),
-// storage.ErrConflict (the feature level is too low, or the nonce belongs to a different or
-// canceled split), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce).
+// storage.ErrConflict (the nonce belongs to a different or canceled split), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown (retry with the same nonce).
 func (s *Splitter) Start(ctx context.Context, req SplitRequest) (SplitStatus, error) {
-	if err := s.core.checkFeatureLevel(ctx, storage.LevelShardSplits); err != nil {
-		return SplitStatus{}, err
-	}
 	for {
 		st, err := s.core.ReadState(ctx)
 		if err != nil {

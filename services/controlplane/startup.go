@@ -120,14 +120,16 @@ func (c *Core) initialBrokerCount() int {
 	return c.cfg.InitialBrokers
 }
 
-// Register registers this start with the root group, starts the local replicas of all shards, and
-// waits until they are readable. A shard without a quorum is left to Run after a timeout, and
-// affects only its own topics. boot must already be incremented and fsynced. journalGroup is the
-// journal's last durable commit group, and addresses are the advertised ones. Register may be
-// retried after a temporary error.
+// Register registers this start with the root group, and brings the cluster to storage.FloorLevel,
+// for which it can wait indefinitely: see DescribeFloorWait. It then starts the local replicas of
+// all shards, and waits until they are readable. A shard without a quorum is left to Run after a
+// timeout, and affects only its own topics. boot must already be incremented and fsynced.
+// journalGroup is the journal's last durable commit group, and addresses are the advertised ones.
+// Register may be retried after a temporary error.
 //
-// Errors: storage.ErrDataDirRefused (the disk was cloned or rolled back, or a shard's replica is
-// missing), storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrNewerFormat.
+// Errors: storage.ErrDataDirRefused (the disk was cloned or rolled back, a shard's replica is
+// missing, or a policy is invalid at the floor), storage.ErrUnavailable, storage.ErrOutcomeUnknown,
+// storage.ErrNewerFormat.
 func (c *Core) Register(
 	ctx context.Context, boot storage.Boot, journalGroup uint64, addresses map[string]string,
 ) error {
@@ -143,6 +145,10 @@ func (c *Core) Register(
 		}
 		c.boot.Store(uint64(boot))
 	}
+	// The shards start afterwards, because the leader of a shard must serve its topics.
+	if err := c.Reconciler.WithRejoin(ctx, c.reachFloor); err != nil {
+		return fmt.Errorf("register broker %s: %w", c.id.Broker, err)
+	}
 	if err := c.startVnodes(ctx); err != nil {
 		return fmt.Errorf("register broker %s: %w", c.id.Broker, err)
 	}
@@ -152,7 +158,7 @@ func (c *Core) Register(
 }
 
 // becomeReady marks the replicas as complete on disk and then in the root group. The order matters:
-// once the root group knows, a leader of an older version may make them voters.
+// once the root group knows, they can become voters.
 func (c *Core) becomeReady(ctx context.Context) error {
 	b, known := c.root.state.Load().Broker(c.id.Broker)
 	if !known || b.Ready() {

@@ -33,7 +33,7 @@ func (c Tiering) ScrubRaftLogs(ctx context.Context) error {
 	for _, vnode := range c.core.Vnodes() {
 		r := c.core.replicaOf(vnode)
 		// This changes nothing. It brings the replica up to date, and is the entry that stays.
-		noChange := &metadata.AdoptLevel{Level: storage.LevelAdoption}
+		noChange := &metadata.AdoptLevel{Level: storage.FloorLevel}
 		err := c.core.host.TruncateLog(ctx, r.shard, func() error {
 			_, err := c.core.proposeVnode(ctx, r, noChange, storage.RangeID{})
 			return err

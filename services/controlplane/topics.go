@@ -82,8 +82,8 @@ const MaxDeletionFlush = 5 * time.Second
 type TopicDelete struct {
 	Name          string
 	Saved         metadata.Saved
-	Grace         time.Duration    // stored from storage.LevelStoredGrace on
-	Drain         bool             // needs storage.LevelDrains
+	Grace         time.Duration
+	Drain         bool
 	DrainBucket   string           // see metadata.Drain.Bucket; needs Drain
 	UID           storage.TopicUID // zero: the topic that has the name now
 	ExpectVersion uint64           // 0: any
@@ -132,20 +132,14 @@ func (c Topics) planTopic(ctx context.Context, n NewTopic) (*metadata.CreateTopi
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Settings: n.Settings,
 		Partitions: n.Partitions, Partitioner: n.Partitioner, Floor: n.Floor, Time: c.core.now(),
 		Mirror: n.Mirror, Bases: n.Bases, ReuseOffsets: n.ReuseOffsets}
-	// A command above the cluster's level would be refused, so the following fields are set only if
-	// the cached level allows them. The level never falls, so a stale cache cannot overstate it.
 	switch {
-	case !c.hasChoices():
 	case n.NamesPartitioner || n.Partitioner != partition.XXHash:
 		cmd.Choice = partition.Chosen
 	case n.Partitions > 0:
 		cmd.Choice = partition.Open
 	}
-	if n.Partitions > 0 && c.core.CachedState().Level >= storage.LevelLargeRecords {
-		cmd.Overrides.KafkaSizes = true
-	}
-	if n.Partitions > 0 && c.core.CachedState().Level >= storage.LevelTopicCodecs {
-		cmd.Overrides.KafkaCodecs = true
+	if n.Partitions > 0 {
+		cmd.Overrides.KafkaSizes, cmd.Overrides.KafkaCodecs = true, true
 	}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
@@ -160,10 +154,6 @@ func (c Topics) planTopic(ctx context.Context, n NewTopic) (*metadata.CreateTopi
 	}
 	cmd.UID = placement.ChooseTopicUID(cmd.UID, n.Partitions, c.listActiveBrokers())
 	return cmd, nil
-}
-
-func (c Topics) hasChoices() bool {
-	return c.core.CachedState().Level >= storage.LevelPartitionerChoice
 }
 
 // AssumePartitioner gives a topic a partitioner if its choice is still open, and returns the
@@ -190,16 +180,14 @@ func (c Topics) AssumePartitioner(
 	}
 }
 
-// AddMisfits records partitioners that a key of t contradicts. Errors: *LevelError, and those of
-// UpdateTopic.
+// AddMisfits records partitioners that a key of t contradicts. Errors as UpdateTopic.
 func (c Topics) AddMisfits(ctx context.Context, t *metadata.Topic, m partition.Misfits) error {
 	cmd := &metadata.AddMisfits{Name: t.Name, UID: t.UID, Partitions: t.Partitions.Count, Misfits: m}
 	_, err := c.changeTopic(ctx, t.Name, cmd)
 	return err
 }
 
-// SetMinRanges stops the automatic merges of t at n ranges. Errors: *LevelError, and those of
-// UpdateTopic.
+// SetMinRanges stops the automatic merges of t at n ranges. Errors as UpdateTopic.
 func (c Topics) SetMinRanges(ctx context.Context, t *metadata.Topic, n int) (*metadata.Topic, error) {
 	return c.changeTopic(ctx, t.Name, &metadata.SetMinRanges{Name: t.Name, UID: t.UID, Ranges: n})
 }
@@ -338,10 +326,8 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 		cmd := &metadata.UpdateTopic{Name: u.Name, UID: t.UID, ExpectVersion: t.MetaVersion, Update: u.Update}
-		if u.Partitioner != nil && (c.hasChoices() || t.Partitions.NeedsLevelChoice()) {
+		if u.Partitioner != nil {
 			cmd.Partitioner, cmd.Choice, cmd.Time = u.Partitioner, partition.Chosen, c.core.now()
-		} else if u.Partitioner != nil && *u.Partitioner != t.Partitions.Partitioner { // as in topicconfig.Trim
-			cmd.Partitioner = u.Partitioner
 		}
 		if u.DeriveOverrides != nil {
 			set, err := u.DeriveOverrides(t)
@@ -374,10 +360,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{
 		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
-		Drain: d.Drain, DrainBucket: d.DrainBucket,
-	}
-	if c.core.CachedState().Level >= storage.LevelStoredGrace {
-		cmd.Grace = storage.Time(d.Grace)
+		Drain: d.Drain, DrainBucket: d.DrainBucket, Grace: storage.Time(d.Grace),
 	}
 	if err := c.deleteTopic(ctx, cmd, d.Saved); err != nil {
 		return fmt.Errorf("delete topic %.250q: %w", d.Name, err)
@@ -409,8 +392,7 @@ func (c Topics) EndDrain(ctx context.Context, cmd metadata.EndDrain) error {
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)
 }
 
-// PurgeTopic ends the grace period of a deleted topic. Errors: *LevelError, and those of
-// ForgetTopic.
+// PurgeTopic ends the grace period of a deleted topic. Errors as ForgetTopic.
 func (c Topics) PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) error {
 	return c.core.applyCommand(ctx, name, &metadata.PurgeTopic{Name: name, UID: uid})
 }
@@ -426,14 +408,13 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 }
 
 // ReplaceRanges splits or merges ranges and returns the updated topic. Errors: storage.ErrConflict
-// (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError,
-// and those of Segments.OpenSegment.
+// (a range was already replaced, or has a different open segment), storage.ErrInvalid, and those of
+// Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
-	if cmd.Partitions != nil && c.hasChoices() {
+	if cmd.Partitions != nil {
 		cmd.Time = c.core.now()
 	}
-	cmd.SetsDefaults = cmd.Converts() && *cmd.Partitions == 1 &&
-		c.core.CachedState().Level >= storage.LevelEqualConversions
+	cmd.SetsDefaults = cmd.Converts() && *cmd.Partitions == 1
 	isForConsumers := cmd.Decision != nil && cmd.Decision.Cause == demand.CauseConsumers
 	change := quota.Change{Topic: cmd.TopicName, StopsAtHalf: isForConsumers}
 	if !cmd.Converts() {
@@ -493,19 +474,13 @@ func (c Topics) ListTopics(
 	return topics[:min(limit, len(topics))], len(topics) > limit, nil
 }
 
-// CheckPartitions returns the *LevelError or *storage.LimitError that would stop a topic on its way
-// to n partitions. It reserves nothing. Other errors as ReadTopic.
+// CheckPartitions returns the *storage.LimitError that would stop a topic on its way to n
+// partitions. It reserves nothing. Other errors as ReadTopic.
 func (c Topics) CheckPartitions(ctx context.Context, name string, n int) error {
-	state, err := c.core.ReadState(ctx)
-	switch {
-	case err != nil:
-		return err
-	case state.Level < storage.LevelPartitions:
-		return &LevelError{Needs: storage.LevelPartitions, Cluster: state.Level}
-	case n == 1: // it takes no split
+	if n == 1 { // it takes no split
 		return nil
 	}
-	_, err = c.core.quota.Apply(ctx, c.core, quota.Change{Topic: name, Total: n},
+	_, err := c.core.quota.Apply(ctx, c.core, quota.Change{Topic: name, Total: n},
 		func() (*metadata.Topic, error) { return nil, nil })
 	return err
 }

@@ -15,7 +15,7 @@ import (
 // calls can fail with storage.ErrUnavailable, and its changes with storage.ErrOutcomeUnknown.
 type Transactions struct{ core *Core }
 
-// EnsureStaging returns the staging topic, and creates it at its first use. Errors: *LevelError.
+// EnsureStaging returns the staging topic, and creates it at its first use.
 func (c Transactions) EnsureStaging(ctx context.Context) (*metadata.Topic, error) {
 	if t, ok := TopicCache(c).CachedTopic(transaction.StagingTopic); ok {
 		return t, nil

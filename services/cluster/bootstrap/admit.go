@@ -64,9 +64,6 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 	}
 	out := discovery.Admission{Generation: admitted.Generation}
 	for _, r := range a.registry.CachedState().Brokers {
-		if r.ID == n.Broker {
-			out.Boot, out.JournalGroup = r.Boot, r.JournalGroup
-		}
 		out.Known = append(out.Known, discovery.Known{
 			Broker: r.ID, RPC: r.Addresses["rpc"], Raft: r.Addresses["raft"], Gossip: r.Addresses["gossip"],
 		})
@@ -88,8 +85,8 @@ func (a admitter) rejectUnknown(ctx context.Context, n discovery.Applicant) erro
 	if err != nil || isKnown(st) {
 		return err
 	}
-	return fmt.Errorf("%w: a cluster recovery has left out broker %s: keep its data directory, and start it with "+
-		"version 0.5.0 or later, which joins again: %w", ErrUnknownMember, n.Broker, storage.ErrDataDirRefused)
+	return fmt.Errorf("%w: a cluster recovery has left out broker %s: it must join again: %w",
+		ErrUnknownMember, n.Broker, storage.ErrDataDirRefused)
 }
 
 // checkNodeID rejects a new broker that Kafka clients could not tell from an existing one.

@@ -3,7 +3,6 @@ package bootstrap
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -58,8 +57,7 @@ func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersReques
 }
 
 // ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It
-// fails if a different broker responds at the address. For an older version it checks only the
-// identity, and returns 0.
+// fails if a different broker responds at the address.
 func (n *Node) ProbeRaftReplica(
 	ctx context.Context, id storage.BrokerID, group uint64, number uint32,
 ) (storage.Boot, error) {
@@ -71,8 +69,6 @@ func (n *Node) ProbeRaftReplica(
 		Group: group, Number: number,
 	})
 	switch {
-	case isUnimplemented(err):
-		return 0, n.ProbeBroker(ctx, id)
 	case err != nil:
 		return 0, rpc.PeerCallError(ctx, id, err)
 	case storage.BrokerID(res.GetBroker()) != id || res.GetBoot() == 0:
@@ -80,12 +76,6 @@ func (n *Node) ProbeRaftReplica(
 			storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
 	}
 	return storage.Boot(res.GetBoot()), nil
-}
-
-// isUnimplemented reports whether the peer does not support an RPC.
-func isUnimplemented(err error) bool {
-	ce, ok := errors.AsType[*connect.Error](err)
-	return ok && ce.Code() == connect.CodeUnimplemented
 }
 
 // peerTimeout keeps an unresponsive peer from blocking the caller.

@@ -29,13 +29,9 @@ const (
 // verification is the peers' response to this start.
 type verification struct {
 	generation uint32
-	accepted   bool // root has accepted this start
-	registered bool // and has registered its nonce
+	accepted   bool // root has accepted and registered this start
 	timedOut   bool // a peer is listening but did not respond
 	err        error
-	// legacyErr is the objection of an older version without nonces. The registration that it sees
-	// may be this very start.
-	legacyErr error
 }
 
 // VerifyStart asks the cluster whether this broker was removed, whether its Raft replicas were
@@ -68,14 +64,8 @@ func (n *Node) verifyWithAll(ctx context.Context, timeout time.Duration) (j veri
 		j.accepted = j.accepted || one.accepted
 		j.timedOut = j.timedOut || one.timedOut
 		j.generation = max(j.generation, one.generation)
-		j.registered = j.registered || one.registered
-		j.err, j.legacyErr = cmp.Or(j.err, one.err), cmp.Or(j.legacyErr, one.legacyErr)
+		j.err = cmp.Or(j.err, one.err)
 	})
-	// An older peer may be objecting to the registration of this very start. Its objection counts
-	// only if no peer has registered the start, and no unresponsive peer will be asked again.
-	if j.err == nil && !j.registered && (!j.timedOut || timeout >= maxVerifyTimeout) {
-		j.err = j.legacyErr
-	}
 	return j
 }
 
@@ -109,26 +99,16 @@ func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint6
 	req := n.newJoinRequest()
 	req.Boot, req.JournalGroup, req.Start = uint64(n.cfg.Boot), proof, n.cfg.Start[:]
 	res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, req)
-	reason, unknown := strings.CutPrefix(res.GetRefused(), ErrUnknownMember.Error())
-	if err == nil && res.UnknownMember != nil { // versions before 0.7.0 send only the text
-		unknown = res.GetUnknownMember()
-	}
 	switch {
 	case err != nil:
 		return verification{timedOut: ctx.Err() != nil}
-	case unknown:
+	case res.GetUnknownMember():
+		reason := strings.TrimPrefix(res.GetRefused(), ErrUnknownMember.Error())
 		return verification{err: fmt.Errorf("%w: %w%.300s", storage.ErrDataDirRefused, ErrUnknownMember, reason)}
 	case res.GetRefused() != "":
 		return verification{err: fmt.Errorf("%w: %.300s", storage.ErrDataDirRefused, res.GetRefused())}
-	case !res.GetRegistered() && (uint64(n.cfg.Boot) <= res.GetRegisteredBoot() || proof < res.GetRegisteredGroup()):
-		// An older version, which does not register starts.
-		return verification{
-			legacyErr: fmt.Errorf("%w: clone_or_rollback: this disk has boot %d and journal group %d, "+
-				"but the cluster has registered %d and %d", storage.ErrDataDirRefused,
-				n.cfg.Boot, proof, res.GetRegisteredBoot(), res.GetRegisteredGroup()),
-		}
 	}
-	return verification{accepted: true, registered: res.GetRegistered(), generation: res.GetGeneration()}
+	return verification{accepted: res.GetRegistered(), generation: res.GetGeneration()}
 }
 
 // newJoinRequest returns a request for admission, which registers no start.

@@ -61,8 +61,6 @@ type EndAdoption struct {
 	UID  storage.TopicUID
 }
 
-func (*EndAdoption) requiredLevel() storage.Level { return storage.LevelAdoptionJob }
-
 func (c *EndAdoption) routingName() (string, bool) { return c.Name, true }
 
 // Of implements TierCommand.

@@ -19,8 +19,6 @@ type CorrectTimes struct {
 	By            storage.Time
 }
 
-func (*CorrectTimes) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *CorrectTimes) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.

@@ -11,9 +11,6 @@ import (
 // A command is declared in the file of its subject, followed by its methods and by the method of
 // decoder that reverses encodeTo. The only list of all commands is in decodeBody.
 type Command interface {
-	// requiredLevel returns the highest feature level that the command or any of its values needs.
-	// See LevelOf.
-	requiredLevel() storage.Level
 	// routingName returns the name that a shard must own to apply the command. Any other shard
 	// returns OutcomeStaleRoute. If isRouted is false, every shard calls apply.
 	routingName() (name string, isRouted bool)
@@ -23,6 +20,12 @@ type Command interface {
 	// never change, because old logs are replayed. If the command takes effect, Machine.Apply
 	// raises the level of the state to the level of the log entry.
 	apply(*state) Result
+}
+
+// gatedCommand is a command that can need a feature level above storage.FloorLevel.
+type gatedCommand interface {
+	// requiredLevel returns the highest feature level that the command or any of its values needs.
+	requiredLevel() storage.Level
 }
 
 // TierCommand is a tiered storage command.

@@ -52,15 +52,6 @@ type ReplaceSegments struct {
 	Erased compaction.Removals
 }
 
-func (c ReplaceSegments) requiredLevel() storage.Level {
-	return max(
-		storage.LevelCompaction,
-		levelIf(c.Entry.hasReplacedBytes(), storage.LevelReplacedBytes),
-		levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers),
-		levelIf(c.MarkerSet != 0 || len(c.Erased) > 0, storage.LevelErasureRequests),
-	)
-}
-
 func (c ReplaceSegments) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_ReplaceSegments{ReplaceSegments: &intrav1.ReplaceSegments{
 		Range: rangeKey(c.Entry.ID.Range), Entry: segmentToProto(c.Entry), Purged: c.Purged,

@@ -17,8 +17,6 @@ type Compact struct {
 	Step      CompactStep
 }
 
-func (c *Compact) requiredLevel() storage.Level { return c.Step.requiredLevel() }
-
 func (c *Compact) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
@@ -96,8 +94,7 @@ func (c *Compact) apply(s *state) Result {
 // CompactStep is a change that Compact makes: ReplaceSegments, or one of the following types. All
 // but BeginPass are idempotent. A new step also needs a case in decodeCompact.
 type CompactStep interface {
-	// requiredLevel and encodeTo are like those of Command.
-	requiredLevel() storage.Level
+	// encodeTo is like that of Command.
 	encodeTo(*intrav1.Compact)
 	// applyTo modifies an unpublished copy of the topic, whose ranges are still shared.
 	applyTo(t *Topic, now storage.Time) Result
@@ -115,8 +112,6 @@ func (t *Topic) editRange(id storage.RangeID) *Range {
 
 // RequestPass asks for a pass over all sealed segments.
 type RequestPass struct{}
-
-func (RequestPass) requiredLevel() storage.Level { return storage.LevelCompaction }
 
 func (RequestPass) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_RequestPass{RequestPass: true}
@@ -142,14 +137,6 @@ func (r *Range) FirstDirty() storage.Offset { return max(r.Compaction.Clean, r.S
 
 // RequestErasure adds an erasure. Only its key, its request and the fields of its marker are used.
 type RequestErasure struct{ compaction.Erasure }
-
-func (c RequestErasure) requiredLevel() storage.Level {
-	return max(
-		storage.LevelCompaction,
-		levelIf(c.MarkerState != compaction.MarkerKept, storage.LevelExpiringMarkers),
-		levelIf(c.NeedsLevelRequests(), storage.LevelErasureRequests),
-	)
-}
 
 func (c RequestErasure) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_RequestErasure{RequestErasure: c.ToProto()}
@@ -210,8 +197,6 @@ type BeginPass struct {
 	GraceEnded storage.Time
 }
 
-func (BeginPass) requiredLevel() storage.Level { return storage.LevelCompaction }
-
 func (c BeginPass) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_BeginPass{BeginPass: &intrav1.BeginPass{Pass: c.Pass, GraceEnded: int64(c.GraceEnded)}}
 }
@@ -252,14 +237,6 @@ type FinishedRange struct {
 	// of the aging ones is left.
 	Tombstones storage.Offset
 	Purged     bool
-}
-
-func (c FinishPass) requiredLevel() storage.Level {
-	return max(
-		storage.LevelCompaction,
-		levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers),
-		levelIf(c.MarkerSet != 0, storage.LevelErasureRequests),
-	)
 }
 
 func (c FinishPass) encodeTo(p *intrav1.Compact) {
@@ -329,8 +306,6 @@ type CompleteErasures struct {
 	Through uint64
 	compaction.Remains
 }
-
-func (CompleteErasures) requiredLevel() storage.Level { return storage.LevelCompaction }
 
 func (c CompleteErasures) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_CompleteErasures{CompleteErasures: &intrav1.CompleteErasures{

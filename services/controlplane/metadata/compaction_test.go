@@ -14,9 +14,6 @@ func TestErasureBeyondTheLimitOfMarkersKeepsItsOwn(t *testing.T) {
 	}
 	for i, want := range []compaction.MarkerState{compaction.MarkerExpiring, compaction.MarkerKept} {
 		step := RequestErasure{compaction.Erasure{Marker: storage.Offset(i), MarkerState: compaction.MarkerExpiring}}
-		if level := LevelOf(&Compact{Step: step}); level != storage.LevelExpiringMarkers {
-			t.Fatalf("the request needs level %d", level)
-		}
 		if res := step.applyTo(topic, 1); res.Outcome != OutcomeOK || topic.Compaction.Erasures[i].MarkerState != want {
 			t.Fatalf("request %d: %+v, %+v", i, res, topic.Compaction.Erasures)
 		}

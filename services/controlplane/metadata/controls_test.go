@@ -50,14 +50,3 @@ func TestEstimatedControlsLeaveARecordInEachSegment(t *testing.T) {
 		t.Errorf("a segment with one offset has %d control batches", n)
 	}
 }
-
-func TestControlCountsRequireTheirLevel(t *testing.T) {
-	for controls := range uint8(2) {
-		s := &SealSegment{Controls: controls}
-		for _, c := range []Command{s, &ReplaceRanges{Seals: []*SealSegment{{}, s}}} {
-			if level := LevelOf(c); (level == storage.LevelControlCounts) != (controls > 0) {
-				t.Errorf("%T with %d control batches has level %d", c, controls, level)
-			}
-		}
-	}
-}

@@ -14,8 +14,6 @@ type SetMinRanges struct {
 	Ranges int
 }
 
-func (*SetMinRanges) requiredLevel() storage.Level { return storage.LevelDemand }
-
 func (c *SetMinRanges) routingName() (string, bool) { return c.Name, true }
 
 func (c *SetMinRanges) encodeTo(p *intrav1.MetadataCommand) {

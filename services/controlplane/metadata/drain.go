@@ -123,8 +123,6 @@ type EndDrain struct {
 	SavedGroups bool
 }
 
-func (*EndDrain) requiredLevel() storage.Level { return storage.LevelDrains }
-
 func (c *EndDrain) routingName() (string, bool) { return c.Name, true }
 
 func (c *EndDrain) encodeTo(p *intrav1.MetadataCommand) {

@@ -21,10 +21,6 @@ type ExpireGroups struct {
 	Abandoned []string
 }
 
-func (c *ExpireGroups) requiredLevel() storage.Level {
-	return max(storage.LevelGroupExpiry, levelIf(len(c.Abandoned) > 0, storage.LevelKafkaGroups))
-}
-
 func (c *ExpireGroups) routingName() (string, bool) { return c.TopicName, true }
 
 func (c *ExpireGroups) encodeTo(p *intrav1.MetadataCommand) {

@@ -26,8 +26,7 @@ func removeTopic(t *testing.T, m *Machine, name string, n byte) {
 // withDeletedOrders returns a machine in which "orders" was deleted with 42 sealed offsets and an
 // open segment.
 func withDeletedOrders(t *testing.T, level storage.Level) *Machine {
-	m := newMachine(t)
-	must(t, m, &AdoptLevel{Level: level})
+	m := newMachineAt(t, level)
 	must(t, m, createPartitioned("orders", 9, 1))
 	must(t, m, open("orders", 9, 0, 0, 10))
 	must(t, m, seal("orders", 9, 0, 42, 11))
@@ -157,8 +156,7 @@ func TestShiftedRestoreReusesNoOffsetOfItsSource(t *testing.T) {
 		"at the floor of the name":    {storage.LevelDisjointShifts, nameFloor, nameFloor},
 		"an earlier level":            {storage.LevelDisjointShifts - 1, nameFloor - 1, nameFloor},
 	} {
-		m := newMachine(t)
-		must(t, m, &AdoptLevel{Level: c.level})
+		m := newMachineAt(t, c.level)
 		must(t, m, createPartitioned("orders", 9, 1))
 		must(t, m, open("orders", 9, 0, 0, 10))
 		must(t, m, seal("orders", 9, 0, nameFloor, 11))

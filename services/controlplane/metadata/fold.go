@@ -63,8 +63,6 @@ type Fold struct {
 	Entry  *Segment
 }
 
-func (*Fold) requiredLevel() storage.Level { return storage.LevelFolding }
-
 func (c *Fold) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
@@ -137,8 +135,6 @@ type Unfold struct {
 
 // MaxUnfolded is the number of entries that always fit in one Unfold command.
 const MaxUnfolded = 256
-
-func (*Unfold) requiredLevel() storage.Level { return storage.LevelFolding }
 
 func (c *Unfold) routingName() (string, bool) { return c.TopicName, true }
 

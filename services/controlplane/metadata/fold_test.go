@@ -1,8 +1,6 @@
 package metadata
 
 import (
-	"bytes"
-	"errors"
 	"reflect"
 	"testing"
 
@@ -169,19 +167,6 @@ func TestFoldedSegmentsAndPagesAreNotObsolete(t *testing.T) {
 	check(2, 0)
 	must(t, m, &ForgetSegments{TopicName: "orders", Topic: uid(1), Range: rangeID(1, 0), BeforeSeq: 2})
 	check(2, 2)
-}
-
-func TestOlderBuildStopsAtFoldedEntries(t *testing.T) {
-	m, _ := evictedLog(t)
-	fold, _ := foldOf(t, ordersRange(m).Sealed[:4]...)
-	must(t, m, fold)
-	older := New(storage.LevelFolding - 1)
-	if err := older.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) {
-		t.Errorf("snapshot: %v", err)
-	}
-	if got := LevelOf(&ImportSegments{Segments: []*Segment{fold.Entry}}); got != storage.LevelFolding {
-		t.Errorf("an import of a folded entry has level %d", got)
-	}
 }
 
 // A coordinator that was paused can propose a seal very late. "Not found" would tell the producer

@@ -247,8 +247,3 @@ func correctFoldedTimes(s *Segment, f Folded, correct func(storage.Time) storage
 	f.FirstSeal = min(f.FirstSeal, s.SealTime)
 	return &f
 }
-
-// needsPageLevel reports whether a build without pages would reject the entry.
-func (s *Segment) needsPageLevel() bool {
-	return s.State == SegmentFolded || (s.State == SegmentAbandoned && len(s.Replicas) == 0)
-}

@@ -7,10 +7,14 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/malachilog/malachi/e2e/inv"
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
 )
@@ -239,44 +243,54 @@ func TestGoldenLog(t *testing.T) {
 	}
 }
 
+// golden checks a frozen log: the encoder must still write its commands, and its bytes must still
+// have their results. With -rewrite, it writes the log of a level that is not released.
 func golden(t *testing.T, path string, commands []Command) {
+	t.Helper()
+	level, _ := strconv.Atoi(regexp.MustCompile(`\d+`).FindString(path))
+	if *rewrite && storage.Level(level) > storage.FloorLevel {
+		writeGolden(t, path, level, commands)
+	}
+	frozen, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Run(path, func(t *testing.T) { replayGolden(t, strings.Split(string(frozen), "\n"), commands) })
+}
+
+func writeGolden(t *testing.T, path string, level int, commands []Command) {
 	t.Helper()
 	m := New(storage.CurrentLevel)
 	var b strings.Builder
-	fmt.Fprintf(&b, "# level %s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
-		regexp.MustCompile(`\d+`).FindString(path))
+	fmt.Fprintf(&b, "# level %d: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n", level)
 	for _, c := range commands {
 		entry, err := Encode(c)
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := m.Apply(entry)
-		if err != nil {
-			t.Fatal(err)
-		}
-		fmt.Fprintf(&b, "entry %x\n  %T -> %x\n", entry, c, r.Encode())
+		fmt.Fprintf(&b, "entry %x\n  %T -> %x\n", entry, c, apply(t, m, c).Encode())
 	}
 	fmt.Fprintf(&b, "snapshot %x\n", snapshot(t, m))
-	if *rewrite {
-		if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
+	if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
+		t.Fatal(err)
 	}
-	want, err := os.ReadFile(path)
+}
+
+// encodeAt returns the log entry of a command as a release has written it, which chose the lowest
+// level that the command needed.
+func encodeAt(t testing.TB, level storage.Level, cmd Command) []byte {
+	t.Helper()
+	p := &intrav1.MetadataCommand{Level: uint32(level)}
+	cmd.encodeTo(p)
+	entry, err := deterministic.Marshal(p)
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, lines := strings.Split(b.String(), "\n"), strings.Split(string(want), "\n")
-	for i := range max(len(got), len(lines)) {
-		if i >= len(got) || i >= len(lines) || got[i] != lines[i] {
-			t.Fatalf("%s: line %d differs:\n got %s\nwant %s", path, i+1, line(got, i), line(lines, i))
-		}
-	}
-	replayGolden(t, lines, len(commands))
+	return entry
 }
 
-// replayGolden replays the file without using the current encoder.
-func replayGolden(t *testing.T, lines []string, want int) {
+// replayGolden applies the frozen bytes, and not those of the current encoder.
+func replayGolden(t *testing.T, lines []string, commands []Command) {
 	t.Helper()
 	m := New(storage.CurrentLevel)
 	entries := 0
@@ -288,6 +302,13 @@ func replayGolden(t *testing.T, lines []string, want int) {
 			entry, err := hex.DecodeString(text)
 			if err != nil {
 				t.Fatalf("line %d: %v", i+1, err)
+			}
+			var header intrav1.MetadataCommand
+			if err := proto.Unmarshal(entry, &header); err != nil || entries == len(commands) {
+				t.Fatalf("line %d is no entry of the log: %v", i+1, err)
+			}
+			if got := encodeAt(t, storage.Level(header.GetLevel()), commands[entries]); !bytes.Equal(got, entry) {
+				t.Fatalf("line %d: the command is encoded as %x", i+1, got)
 			}
 			r, err := m.Apply(entry)
 			if err != nil {
@@ -317,16 +338,9 @@ func replayGolden(t *testing.T, lines []string, want int) {
 			}
 		}
 	}
-	if entries != want {
-		t.Fatalf("%d entries, want %d", entries, want)
+	if entries != len(commands) {
+		t.Fatalf("%d entries, want %d", entries, len(commands))
 	}
-}
-
-func line(ls []string, i int) string {
-	if i < len(ls) {
-		return ls[i]
-	}
-	return "(none)"
 }
 
 func goldenGraceCommands() []Command {

@@ -39,8 +39,6 @@ type PurgeTopic struct {
 	UID  storage.TopicUID
 }
 
-func (*PurgeTopic) requiredLevel() storage.Level { return storage.LevelStoredGrace }
-
 func (c *PurgeTopic) routingName() (string, bool) { return c.Name, true }
 
 func (c *PurgeTopic) encodeTo(p *intrav1.MetadataCommand) {

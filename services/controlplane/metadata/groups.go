@@ -68,28 +68,6 @@ func (r Result) ChangedGroups() []GroupID {
 	return changed
 }
 
-func (c *ChangeGroups) requiredLevel() storage.Level {
-	level := max(
-		storage.LevelConsumerGroups,
-		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(c.hasFreeGroupName(), storage.LevelKafkaGroupNames),
-	)
-	for _, g := range c.Changes {
-		level = max(
-			level,
-			levelIf(announcesAttempt(g), storage.LevelCrashCounts),
-			levelIf(len(g.Offsets) > 0, storage.LevelKafkaGroups),
-			levelIf(g.Owner != 0, storage.LevelGroupShares),
-			levelIf(len(g.Replaced) > 0, storage.LevelReplacedOffsets),
-			levelIf(g.Copies, storage.LevelMirrors),
-			levelIf(g.Kind == group.Skip, storage.LevelSkippedRecords),
-			levelIf(g.Kind == group.Checkpoint, storage.LevelMirrorCheckpoints),
-			levelIf(g.FollowsPromotion && g.Group == mirror.ReportGroup, storage.LevelLateRecords),
-		)
-	}
-	return level
-}
-
 func (c *ChangeGroups) needsPartitionLevel() bool {
 	return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return strings.HasPrefix(g.Group, "_") })
 }

@@ -151,21 +151,18 @@ func goldenCrashCommands() []Command {
 }
 
 func TestCrashesAreCountedFromTheirLevelAndSurviveASnapshot(t *testing.T) {
-	m := New(storage.CurrentLevel)
+	m := New(storage.LevelCrashCounts - 1)
 	suspicion := func(m *Machine) group.CrashState {
 		return m.View().Group(GroupID{uid(1), "readers"}).Positions[0].CrashState
 	}
 	for _, c := range goldenCrashCommands() {
-		if _, raises := c.(*AdoptLevel); raises && suspicion(m) != (group.CrashState{}) {
-			t.Errorf("below the level: %+v", suspicion(m))
+		if _, raises := c.(*AdoptLevel); raises {
+			if suspicion(m) != (group.CrashState{}) {
+				t.Errorf("below the level: %+v", suspicion(m))
+			}
+			m.understood = storage.LevelCrashCounts
 		}
-		entry, err := Encode(c)
-		if err == nil {
-			_, err = m.Apply(entry)
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		apply(t, m, c)
 	}
 	restored := New(storage.CurrentLevel)
 	if err := restored.Restore(bytes.NewReader(snapshot(t, m))); err != nil {

@@ -17,10 +17,7 @@ type ImportTopic struct {
 	Ranges []*Range
 }
 
-func (c *ImportTopic) requiredLevel() storage.Level {
-	hidesRecords := slices.ContainsFunc(c.Ranges, (*Range).hidesRecords)
-	return max(c.Topic.requiredLevel(), levelIf(hidesRecords, storage.LevelExactTrims))
-}
+func (c *ImportTopic) requiredLevel() storage.Level { return c.Topic.requiredLevel() }
 
 func (c *ImportTopic) needsPartitionLevel() bool { return c.Topic.needsPartitionLevel() }
 
@@ -186,13 +183,6 @@ type ImportSegments struct {
 	Segments  []*Segment
 }
 
-func (c *ImportSegments) requiredLevel() storage.Level {
-	return max(
-		levelIf(slices.ContainsFunc(c.Segments, (*Segment).needsPageLevel), storage.LevelFolding),
-		levelIf(slices.ContainsFunc(c.Segments, (*Segment).hasReplacedBytes), storage.LevelReplacedBytes),
-	)
-}
-
 func (c *ImportSegments) routingName() (string, bool) { return c.TopicName, true }
 
 func (c *ImportSegments) encodeTo(p *intrav1.MetadataCommand) {
@@ -289,8 +279,6 @@ type FinishImport struct {
 	Nonce     Nonce
 	Abort     bool
 }
-
-func (*FinishImport) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *FinishImport) routingName() (string, bool) { return c.TopicName, true }
 

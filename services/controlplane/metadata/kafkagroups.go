@@ -27,15 +27,6 @@ type PutKafkaGroup struct {
 	Table *consumer.Change
 }
 
-func (c *PutKafkaGroup) requiredLevel() storage.Level {
-	return max(
-		storage.LevelKafkaGroups,
-		levelIf(c.hasFreeGroupName(), storage.LevelKafkaGroupNames),
-		levelIf(c.Owner != 0, storage.LevelGroupShares),
-		levelIf(c.Table != nil, storage.LevelConsumerProtocol),
-	)
-}
-
 func (c *PutKafkaGroup) hasFreeGroupName() bool { return group.NeedsLevelNames(c.Name) }
 
 func (c *PutKafkaGroup) routingName() (string, bool) { return c.Name, true }

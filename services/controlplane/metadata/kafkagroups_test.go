@@ -47,8 +47,8 @@ func TestKafkaGroupSurvivesSnapshotSplitAndRecovery(t *testing.T) {
 		must(t, m, c)
 	}
 	refused(t, m, putMembers(2, 4), OutcomeConflict)
-	if err := m.Restore(bytes.NewReader(snapshot(t, m))); err != nil || m.View().Level() != storage.LevelKafkaGroups {
-		t.Fatalf("level %d: %v", m.View().Level(), err)
+	if err := m.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
+		t.Fatal(err)
 	}
 	rest, part := m.View().Cut(&GiveArc{Target: 9, Arc: Arc{HashName("readers"), HashName("readers")}})
 	if rest.KafkaGroup("readers").Stamp != 0 || !reflect.DeepEqual(part.KafkaGroup("readers").Record, large.Record) {
@@ -95,7 +95,7 @@ func TestKafkaGroupsShareASizeLimit(t *testing.T) {
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })
 	byLevel = slices.Clone(released)
-	rulesOf(storage.LevelKafkaGroups).maxKafkaBytes = full
+	rulesOf(storage.FloorLevel).maxKafkaBytes = full
 
 	m, larger := New(storage.CurrentLevel), putMembers(1, 2)
 	for _, c := range []Command{initCommand(everything), create("bills", 1), putMembers(0, 1), storing(0, 1, "")} {

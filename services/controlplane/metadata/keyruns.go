@@ -40,8 +40,6 @@ type SetKeyRuns struct {
 	Keys      KeyRuns
 }
 
-func (*SetKeyRuns) requiredLevel() storage.Level { return storage.LevelKeyRuns }
-
 func (c *SetKeyRuns) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.

@@ -8,24 +8,19 @@ import (
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
-// LevelOf returns the feature level that a command requires, which is stored in its log entry.
-// Fields and values added later require their own level, because an older version would ignore or
-// reject them.
-func LevelOf(cmd Command) storage.Level { return cmd.requiredLevel() }
+// LevelOf returns the feature level that a command requires, which is stored in its log entry. It
+// is at least the floor, below which no broker proposes to a shard. A field or value above the
+// floor requires its own level, because an older version would ignore or reject it.
+func LevelOf(cmd Command) storage.Level {
+	if c, ok := cmd.(gatedCommand); ok {
+		return max(c.requiredLevel(), storage.FloorLevel)
+	}
+	return storage.FloorLevel
+}
 
-// levelIf shortens the commands' lists of levels.
-func levelIf(isUsed bool, level storage.Level) storage.Level { return storage.LevelIf(isUsed, level) }
-
-// requiredLevel returns the feature level that storing a topic requires, without its ranges. It
-// adds what a manifest does not have, or does not depend on.
+// requiredLevel returns the feature level that the settings and the state of a topic need.
 func (t *Topic) requiredLevel() storage.Level {
-	return max(
-		topicconfig.TopicLevel(t.Settings, &t.Compaction, t.Partitions),
-		levelIf(t.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(t.MinRanges > 0 || t.LastDecision != nil, storage.LevelDemand),
-		levelIf(t.Adopts, storage.LevelAdoptionJob),
-		levelIf(!t.Replaces.IsZero(), storage.LevelReplacedTopics),
-	)
+	return topicconfig.TopicLevel(t.Settings, &t.Compaction, t.Partitions)
 }
 
 func (t *Topic) needsPartitionLevel() bool {
@@ -36,7 +31,7 @@ func (t *Topic) needsPartitionLevel() bool {
 // stores. The log entry carries that level, so an older version stops at it. It is idempotent.
 type AdoptLevel struct{ Level storage.Level }
 
-func (c *AdoptLevel) requiredLevel() storage.Level { return max(c.Level, storage.LevelAdoption) }
+func (c *AdoptLevel) requiredLevel() storage.Level { return c.Level }
 
 func (*AdoptLevel) routingName() (string, bool) { return "", false }
 

@@ -32,7 +32,13 @@ func initCommand(arcs []Arc) *InitVnode {
 // newMachine owns the whole ring.
 func newMachine(t testing.TB) *Machine {
 	t.Helper()
-	m := New(storage.CurrentLevel)
+	return newMachineAt(t, storage.CurrentLevel)
+}
+
+// newMachineAt returns an initialized machine of a version that supports the given level.
+func newMachineAt(t testing.TB, level storage.Level) *Machine {
+	t.Helper()
+	m := New(level)
 	must(t, m, initCommand(everything))
 	return m
 }
@@ -42,6 +48,9 @@ func apply(t testing.TB, m *Machine, cmd Command) Result {
 	b, err := Encode(cmd)
 	if err != nil {
 		t.Fatalf("encode %T: %v", cmd, err)
+	}
+	if m.understood < storage.FloorLevel { // it gets the entries of a release of its level
+		b = encodeAt(t, min(LevelOf(cmd), m.understood), cmd)
 	}
 	r, err := m.Apply(b)
 	if err != nil {

@@ -139,8 +139,6 @@ type PromoteMirror struct {
 	Time         storage.Time
 }
 
-func (*PromoteMirror) requiredLevel() storage.Level { return storage.LevelMirrors }
-
 func (c *PromoteMirror) routingName() (string, bool) { return c.Name, true }
 
 func (c *PromoteMirror) encodeTo(p *intrav1.MetadataCommand) {

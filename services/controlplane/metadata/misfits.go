@@ -15,8 +15,6 @@ type AddMisfits struct {
 	Misfits    partition.Misfits
 }
 
-func (*AddMisfits) requiredLevel() storage.Level { return storage.LevelMisfits }
-
 func (c *AddMisfits) routingName() (string, bool) { return c.Name, true }
 
 func (c *AddMisfits) encodeTo(p *intrav1.MetadataCommand) {

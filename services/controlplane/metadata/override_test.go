@@ -46,26 +46,9 @@ func TestConversionKeepsTheSizeLimit(t *testing.T) {
 	}
 }
 
-// An earlier version would ignore them, and delete by the policy.
-func TestOverridesNeedTheirFeatureLevel(t *testing.T) {
-	set := override.Set{Cleanup: override.Compact}
-	for _, cmd := range []Command{
-		&CreateTopic{Overrides: set}, &UpdateTopic{Overrides: &set}, &ImportTopic{Topic: &Topic{Overrides: set}},
-	} {
-		if LevelOf(cmd) != storage.LevelPartitions {
-			t.Errorf("%T has level %d", cmd, LevelOf(cmd))
-		}
-	}
-}
-
-func TestHoldRaisesTheLevelOfARebuiltVnode(t *testing.T) {
-	m := newMachine(t)
-	must(t, m, create("orders", 1))
-	topic, _ := m.View().Topic("orders")
-	held, b := *topic, m.View().Rebuild(storage.FirstLevel)
-	held.Hold.End = 1
-	b.Put(&held)
-	if b.st.level != storage.LevelHolds {
-		t.Errorf("level %d, want %d", b.st.level, storage.LevelHolds)
+func TestRebuiltVnodeIsAtLeastAtTheFloor(t *testing.T) {
+	b := newMachineAt(t, storage.FirstLevel).View().Rebuild(storage.FirstLevel)
+	if b.st.level != storage.FloorLevel {
+		t.Errorf("level %d, want %d", b.st.level, storage.FloorLevel)
 	}
 }

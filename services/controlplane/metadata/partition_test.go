@@ -3,10 +3,7 @@ package metadata
 import (
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/malachilog/malachi/e2e/inv"
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
 )
@@ -36,11 +33,8 @@ func TestLeadingUnderscoreDependsOnTheLevelOfTheEntry(t *testing.T) {
 		storage.FirstLevel: OutcomeInvalid, storage.LevelPartitions: OutcomeOK,
 	} {
 		m := New(storage.CurrentLevel)
-		first, _ := Encode(initCommand(everything))
-		entry, _ := Encode(create("_schemas", 1))
-		override, _ := proto.Marshal(&intrav1.MetadataCommand{Level: uint32(level)})
-		_, _ = m.Apply(first)
-		if got, err := m.Apply(append(entry, override...)); err != nil || got.Outcome != want {
+		_, _ = m.Apply(encodeAt(t, storage.FirstLevel, initCommand(everything)))
+		if got, err := m.Apply(encodeAt(t, level, create("_schemas", 1))); err != nil || got.Outcome != want {
 			t.Errorf("level %d: %+v, %v", level, got, err)
 		}
 	}
@@ -59,22 +53,6 @@ func TestPartitionSkipsOffsetsWithoutRecords(t *testing.T) {
 	for from, want := range map[int64]int64{10: 100, 104: 104, 105: 108, 110: 200, 201: 201} {
 		if r, at := p.Locate(from); r.Partition.OffsetOf(at) != want {
 			t.Errorf("%d leads to %d, want %d", from, r.Partition.OffsetOf(at), want)
-		}
-	}
-}
-
-func TestPartitionerNeedsItsLevelAndSurvivesEncoding(t *testing.T) {
-	for _, cmd := range []Command{
-		&CreateTopic{Name: "t", Partitions: 2, Partitioner: partition.Murmur2},
-		&UpdateTopic{Name: "t", Partitioner: new(partition.XXHash)},
-	} {
-		b, err := Encode(cmd)
-		if err != nil {
-			t.Fatal(err)
-		}
-		got, level, err := decode(b, storage.CurrentLevel, &state{})
-		if err != nil || level != storage.LevelPartitioners || LevelOf(got) != level {
-			t.Errorf("%+v is decoded as %+v: %v", cmd, got, err)
 		}
 	}
 }

@@ -14,10 +14,11 @@ import (
 // one member. It is for one goroutine.
 type Rebuild struct{ st state }
 
-// Rebuild starts from a copy of v, at the cluster's level or higher.
+// Rebuild starts from a copy of v, at the cluster's level or higher. The level is at least the
+// floor, because the edits can add anything that a broker of this version stores.
 func (v *View) Rebuild(level storage.Level) *Rebuild {
 	b := &Rebuild{st: v.st.clone()}
-	b.st.level = max(b.st.level, level)
+	b.st.level = max(b.st.level, level, storage.FloorLevel)
 	b.st.recoverKafkaGroups(v)
 	b.st.recoverDrains(v)
 	b.st.transactions = v.st.transactions.AfterRecovery()
@@ -80,25 +81,7 @@ func (b *Rebuild) Put(t *Topic) {
 		b.st.forgetGroups(t.UID)
 		b.st.leaveFloor(t, true)
 	}
-	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
-		b.st.level = max(b.st.level, storage.LevelSealingRanges)
-	}
 	b.st.level = max(b.st.level, t.requiredLevel())
-	for _, r := range t.ranges {
-		if r.hidesRecords() {
-			b.st.level = max(b.st.level, storage.LevelExactTrims)
-		}
-		if slices.ContainsFunc(r.Sealed, func(s *Segment) bool { return s.State == SegmentFolded }) {
-			b.st.level = max(b.st.level, storage.LevelFolding)
-		}
-		isEarlyRoll := func(s *Segment) bool { return s.SealReason == SealBalance }
-		if r.Leader != 0 || slices.ContainsFunc(r.Sealed, isEarlyRoll) {
-			b.st.level = max(b.st.level, storage.LevelBalance)
-		}
-		if slices.ContainsFunc(r.Sealed, (*Segment).hasReplacedBytes) {
-			b.st.level = max(b.st.level, storage.LevelReplacedBytes)
-		}
-	}
 }
 
 // PutGroup replaces a consumer group by the result of a group.Restore.
@@ -114,13 +97,6 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 		g.Copied = g.Copied && old.group.Copied
 	}
 	b.st.storeGroup(groupEntry{GroupID: id, group: g})
-	b.st.level = max(b.st.level, storage.LevelConsumerGroups)
-	if g.IsKafka() {
-		b.st.level = max(b.st.level, storage.LevelKafkaGroups)
-	}
-	if group.NeedsLevelNames(id.Name) {
-		b.st.level = max(b.st.level, storage.LevelKafkaGroupNames)
-	}
 	return nil
 }
 

@@ -40,18 +40,6 @@ func (c *ReplaceRanges) IsOvertaken(t *Topic) bool {
 	return c.UnlessUpdatedAfter != 0 && len(t.updates) > 0 && t.updates[len(t.updates)-1].version > c.UnlessUpdatedAfter
 }
 
-func (c *ReplaceRanges) requiredLevel() storage.Level {
-	return max(
-		storage.LevelRangeSplits,
-		levelIf(slices.ContainsFunc(c.Seals, (*SealSegment).hasControls), storage.LevelControlCounts),
-		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(c.Time != 0, storage.LevelPartitionerChoice),
-		levelIf(c.UnlessUpdatedAfter != 0, storage.LevelLayoutFence),
-		levelIf(c.Decision != nil, storage.LevelDemand),
-		levelIf(c.SetsDefaults, storage.LevelEqualConversions),
-	)
-}
-
 func (c *ReplaceRanges) needsPartitionLevel() bool { return c.Partitions != nil }
 
 func (c *ReplaceRanges) routingName() (string, bool) { return c.TopicName, true }

@@ -36,8 +36,6 @@ type UpdateReplicas struct {
 	Wanted        int // for Drop: the policy's current replication factor, or 0 for the segment's own
 }
 
-func (*UpdateReplicas) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *UpdateReplicas) routingName() (string, bool) { return c.TopicName, true }
 
 func (c *UpdateReplicas) encodeTo(p *intrav1.MetadataCommand) {
@@ -186,8 +184,6 @@ type ResolveSegment struct {
 	Time          storage.Time
 	Regions       []LostRegion // including those already recorded
 }
-
-func (*ResolveSegment) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *ResolveSegment) routingName() (string, bool) { return c.TopicName, true }
 

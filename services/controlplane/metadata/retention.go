@@ -16,8 +16,6 @@ type AdvanceStart struct {
 	Time      storage.Time
 }
 
-func (*AdvanceStart) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *AdvanceStart) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
@@ -99,8 +97,6 @@ type ForgetSegments struct {
 	Range     storage.RangeID
 	BeforeSeq uint32
 }
-
-func (*ForgetSegments) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *ForgetSegments) routingName() (string, bool) { return c.TopicName, true }
 

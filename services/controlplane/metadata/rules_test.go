@@ -103,26 +103,22 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 // The level never decreases, and a version that does not support it stops.
 func TestVnodeAdoptsTheLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10")
-	m := newMachine(t)
-	if l := m.View().Level(); l != storage.FirstLevel {
-		t.Fatalf("a new vnode is at level %d", l)
+	older, m := newMachineAt(t, storage.FirstLevel), New(storage.CurrentLevel)
+	if err := m.Restore(bytes.NewReader(snapshot(t, older))); err != nil || m.View().Level() != storage.FirstLevel {
+		t.Fatalf("a vnode of the first level is restored at level %d: %v", m.View().Level(), err)
 	}
-	older := New(storage.FirstLevel)
-	if err := older.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
-		t.Fatalf("a build of the first level can't take the snapshot: %v", err)
-	}
-	must(t, m, &AdoptLevel{Level: 2})
-	if r := refused(t, m, &AdoptLevel{Level: 2}, OutcomeOK); !r.Already || m.View().Level() != 2 {
+	adopt := &AdoptLevel{Level: storage.FloorLevel}
+	must(t, m, adopt)
+	if r := refused(t, m, adopt, OutcomeOK); !r.Already || m.View().Level() != adopt.Level {
 		t.Fatalf("again: %+v, level %d", r, m.View().Level())
 	}
-	entry, err := Encode(&AdoptLevel{Level: 2})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := older.Apply(entry); err == nil || older.View().Level() != storage.FirstLevel {
+	if _, err := older.Apply(
+		encodeAt(t, LevelOf(adopt), adopt),
+	); err == nil ||
+		older.View().Level() != storage.FirstLevel {
 		t.Fatal("a build limited to feature level 1 kept running")
 	}
 	if err := New(storage.FirstLevel).Restore(bytes.NewReader(snapshot(t, m))); err == nil {
-		t.Fatal("a build of the first level takes a snapshot of the second")
+		t.Fatal("a build of the first level takes a snapshot of the floor")
 	}
 }

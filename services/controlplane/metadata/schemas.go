@@ -7,7 +7,6 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/schema/registry"
-	"github.com/malachilog/malachi/storage"
 )
 
 // SchemasName places the schema registry on the ring. No topic can have it.
@@ -15,8 +14,6 @@ const SchemasName = ".schemas"
 
 // EditSchemas is registry.Table.ApplyEdit.
 type EditSchemas struct{ Edit *intrav1.SchemaEdit }
-
-func (c *EditSchemas) requiredLevel() storage.Level { return registry.LevelOf(c.Edit) }
 
 func (*EditSchemas) routingName() (string, bool) { return SchemasName, true }
 

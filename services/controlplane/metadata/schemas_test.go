@@ -31,11 +31,7 @@ func TestSchemasSurviveSnapshotsAndSplits(t *testing.T) {
 		subject.Versions = append(subject.Versions, &intrav1.SchemaVersion{Number: id, Id: id, Deleted: id == 1})
 	}
 	must(t, m, &EditSchemas{edit})
-	if again := reload(
-		t,
-		m.View(),
-	); !proto.Equal(again.View().Schemas().ToProto(), edit) ||
-		m.View().Level() != storage.LevelSchemas {
+	if again := reload(t, m.View()); !proto.Equal(again.View().Schemas().ToProto(), edit) {
 		t.Fatal("a restored snapshot differs")
 	}
 	must(t, m, &GiveArc{Target: 4, Arc: Arc{1, math.MaxUint64}, RingVersion: 8})

@@ -49,10 +49,6 @@ type OpenSegment struct {
 	Leader storage.BrokerID
 }
 
-func (c *OpenSegment) requiredLevel() storage.Level {
-	return levelIf(c.Leader != 0, storage.LevelBalance)
-}
-
 func (c *OpenSegment) routingName() (string, bool) { return c.TopicName, true }
 
 func (c *OpenSegment) encodeTo(p *intrav1.MetadataCommand) {
@@ -214,13 +210,6 @@ type SealSegment struct {
 	// Controls is the number of control batches, or 0 if it is unknown. It requires
 	// storage.LevelControlCounts.
 	Controls uint8
-}
-
-func (c *SealSegment) requiredLevel() storage.Level {
-	return max(
-		levelIf(c.hasControls(), storage.LevelControlCounts),
-		levelIf(c.Reason == SealBalance || (c.Next != nil && c.Next.Leader != 0), storage.LevelBalance),
-	)
 }
 
 func (c *SealSegment) hasControls() bool { return c.Controls > 0 }

@@ -62,9 +62,6 @@ func TestOnlyAKafkaGroupHasAFreeName(t *testing.T) {
 	} {
 		kafka, native, deleting := storingAs("", name, 0), joining(1), inGroup(group.Change{Kind: group.Delete})
 		native.Changes[0].Group, deleting.Changes[0].Group = name, name
-		if valid && LevelOf(kafka) != storage.LevelKafkaGroupNames {
-			t.Errorf("%.20q needs level %d", name, LevelOf(kafka))
-		}
 		for i, c := range []*ChangeGroups{kafka, deleting, native} {
 			if got := must(t, m, c).Groups[0]; (got.Outcome == OutcomeOK) != (valid && c != native) {
 				t.Errorf("%.20q, change %d: %+v", name, i, got)

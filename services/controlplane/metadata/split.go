@@ -26,8 +26,6 @@ type GiveArc struct {
 	RingVersion uint64
 }
 
-func (*GiveArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
-
 func (*GiveArc) routingName() (string, bool) { return "", false }
 
 func (c *GiveArc) encodeTo(p *intrav1.MetadataCommand) {
@@ -144,8 +142,6 @@ type TakeArc struct {
 	Data           []byte
 }
 
-func (*TakeArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
-
 func (*TakeArc) routingName() (string, bool) { return "", false }
 
 func (c *TakeArc) encodeTo(p *intrav1.MetadataCommand) {
@@ -221,8 +217,6 @@ func loadArc(chunks []*TakeArc, level storage.Level) (state, error) {
 
 // DropArc discards the outgoing arc, if it is Target's.
 type DropArc struct{ Target uint32 }
-
-func (*DropArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
 
 func (*DropArc) routingName() (string, bool) { return "", false }
 

@@ -129,6 +129,7 @@ func TestInvalidArcDoesNotStopTheTarget(t *testing.T) {
 	flipped.Data = slices.Clone(good.Data)
 	flipped.Data[9] ^= 1
 	target := New(storage.CurrentLevel)
+	must(t, target, &AdoptLevel{Level: storage.FloorLevel})
 	for name, bad := range map[string]*TakeArc{
 		"corrupt": &flipped, "empty": {}, "too long": {Size: 1, Data: []byte("ab")},
 		"uninitialized": chunksOf(t, target.View())[0], "with an outgoing arc": chunksOf(t, source.View())[0],

@@ -42,8 +42,6 @@ type RaiseAttempt struct {
 	Renew bool
 }
 
-func (*RaiseAttempt) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *RaiseAttempt) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
@@ -111,8 +109,6 @@ type MarkTiered struct {
 	Bucket      string
 	Time        storage.Time
 }
-
-func (*MarkTiered) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *MarkTiered) routingName() (string, bool) { return c.TopicName, true }
 
@@ -213,8 +209,6 @@ type ForgetObject struct {
 	Attempt   uint32
 }
 
-func (*ForgetObject) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *ForgetObject) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
@@ -271,8 +265,6 @@ type DropLocal struct {
 	ExpectVersion uint64
 	Wanted        int
 }
-
-func (*DropLocal) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *DropLocal) routingName() (string, bool) { return c.TopicName, true }
 

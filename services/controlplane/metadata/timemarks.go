@@ -21,8 +21,6 @@ type AddTimeMarks struct {
 	Marks     timeindex.Marks
 }
 
-func (*AddTimeMarks) requiredLevel() storage.Level { return storage.LevelTimeIndex }
-
 func (c *AddTimeMarks) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.

@@ -65,8 +65,6 @@ type ForgetTopic struct {
 	UID  storage.TopicUID
 }
 
-func (*ForgetTopic) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *ForgetTopic) routingName() (string, bool) { return c.Name, true }
 
 func (c *ForgetTopic) encodeTo(p *intrav1.MetadataCommand) {

@@ -42,19 +42,7 @@ type CreateTopic struct {
 	ReuseOffsets bool
 }
 
-func (c *CreateTopic) requiredLevel() storage.Level {
-	needsChoice := c.Choice != partition.Assumed || c.Partitioner == partition.FNV1a
-	hasMirrorFields := c.Mirror != partition.Mirror{} || len(c.Bases) > 0 || c.ReuseOffsets
-	return max(
-		topicconfig.Level(c.Settings),
-		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(c.Partitioner != partition.XXHash, storage.LevelPartitioners),
-		levelIf(c.Name == transaction.StagingTopic, storage.LevelTransactions),
-		levelIf(needsChoice, storage.LevelPartitionerChoice),
-		levelIf(c.Floor != 0, storage.LevelChosenFloor),
-		levelIf(hasMirrorFields, storage.LevelMirrors),
-	)
-}
+func (c *CreateTopic) requiredLevel() storage.Level { return topicconfig.Level(c.Settings) }
 
 func (c *CreateTopic) needsPartitionLevel() bool {
 	return c.Partitions > 0 || !c.Overrides.IsZero() || strings.HasPrefix(c.Name, "_")
@@ -230,16 +218,7 @@ func (c *UpdateTopic) ApplyTo(t *Topic) *Topic {
 	return &next
 }
 
-func (c *UpdateTopic) requiredLevel() storage.Level {
-	setsFNV1a := c.Partitioner != nil && *c.Partitioner == partition.FNV1a
-	needsChoice := c.Choice != partition.Assumed || c.Time != 0 || setsFNV1a
-	return max(
-		topicconfig.UpdateLevel(c.Update),
-		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(c.Partitioner != nil, storage.LevelPartitioners),
-		levelIf(needsChoice, storage.LevelPartitionerChoice),
-	)
-}
+func (c *UpdateTopic) requiredLevel() storage.Level { return topicconfig.UpdateLevel(c.Update) }
 
 func (c *UpdateTopic) needsPartitionLevel() bool { return c.Overrides != nil }
 
@@ -334,13 +313,6 @@ type DeleteTopic struct {
 	Grace         storage.Time // see Grace.Period
 	Drain         bool         // keep the groups and the unsaved records until EndDrain
 	DrainBucket   string       // see Drain.Bucket
-}
-
-func (c *DeleteTopic) requiredLevel() storage.Level {
-	return max(
-		levelIf(c.Grace != 0, storage.LevelStoredGrace),
-		levelIf(c.Drain || c.DrainBucket != "", storage.LevelDrains),
-	)
 }
 
 func (c *DeleteTopic) routingName() (string, bool) { return c.Name, true }

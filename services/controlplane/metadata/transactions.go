@@ -50,8 +50,6 @@ type PutTransaction struct {
 	Record transaction.Record
 }
 
-func (*PutTransaction) requiredLevel() storage.Level { return storage.LevelTransactions }
-
 func (*PutTransaction) routingName() (string, bool) { return transaction.StagingTopic, true }
 
 func (c *PutTransaction) encodeTo(p *intrav1.MetadataCommand) {
@@ -90,8 +88,6 @@ func (c *PutTransaction) apply(s *state) Result {
 
 // ExpireTransactions is transaction.Table.Expire.
 type ExpireTransactions struct{ Records []transaction.Stamped }
-
-func (*ExpireTransactions) requiredLevel() storage.Level { return storage.LevelTransactions }
 
 func (*ExpireTransactions) routingName() (string, bool) { return transaction.StagingTopic, true }
 
@@ -133,8 +129,6 @@ type StorePositions struct {
 	Owner     Owner
 	Positions []transaction.Position // at least one
 }
-
-func (*StorePositions) requiredLevel() storage.Level { return storage.LevelTransactions }
 
 func (c *StorePositions) routingName() (string, bool) { return c.Positions[0].Name, true }
 

@@ -15,8 +15,6 @@ type TrimRange struct {
 	Before    storage.Offset
 }
 
-func (*TrimRange) requiredLevel() storage.Level { return storage.LevelExactTrims }
-
 func (c *TrimRange) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.

@@ -22,8 +22,6 @@ type InitVnode struct {
 	Arcs        []Arc
 }
 
-func (*InitVnode) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (*InitVnode) routingName() (string, bool) { return "", false }
 
 func (c *InitVnode) encodeTo(p *intrav1.MetadataCommand) {

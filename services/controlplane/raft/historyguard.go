@@ -288,7 +288,7 @@ func (g *historyGuard) askLeader(ctx context.Context, address string, req histor
 	case ctx.Err() != nil && !isUnresolved:
 		return verdictUndecided // the replica's responses would not reach this leader either
 	}
-	// An older version, a DNS outage or a lack of descriptors must not cost the group its quorum.
+	// A DNS outage or a lack of descriptors must not cost the group its quorum.
 	g.log.DebugContext(ctx, "following a leader without comparing the logs",
 		"group", GroupName(req.Shard), "error", err)
 	return verdictUnasked

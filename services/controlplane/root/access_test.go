@@ -62,13 +62,6 @@ func goldenConditionCommands() []Command {
 	return []Command{found, putConditions(1, "a == b || c == d"), putConditions(1, "a=b && c=d", "a == b && c == d")}
 }
 
-func TestConditionsWithSeveralClaimsNeedTheirLevel(t *testing.T) {
-	old, all := LevelOf(putConditions(1, "a=b && c=d")), LevelOf(putConditions(1, "a=b", "c == d"))
-	if old != 6 || all != 7 {
-		t.Errorf("levels %d and %d", old, all)
-	}
-}
-
 func goldenRangeLimitCommands() []Command {
 	limited := &access.User{Name: "shop", Limits: access.Limits{Ranges: 512}}
 	return []Command{goldenConditionCommands()[0], &ChangeAccess{Change: access.Change{ExpectVersion: 1, Put: limited}}}
@@ -104,17 +97,6 @@ func goldenCredentialCommands() []Command {
 	return commands
 }
 
-func TestKafkaCredentialsNeedTheirLevel(t *testing.T) {
-	for i, c := range goldenCredentialCommands()[1:] {
-		if level := LevelOf(c); level != 18 {
-			t.Errorf("command %d has level %d", i, level)
-		}
-	}
-	if level := LevelOf(&ChangeAccess{access.Change{Put: &access.User{Name: "Ann@example.net"}}}); level != 6 {
-		t.Errorf("an ordinary name has level %d", level)
-	}
-}
-
 func goldenACLCommands() []Command {
 	found := founding(2)
 	found.Level, found.AccessSecret = 22, access.Secret{1}
@@ -130,19 +112,5 @@ func goldenACLCommands() []Command {
 		&ChangeAccess{access.Change{ExpectVersion: 2, CreateACLs: []access.ACL{everyone}}},
 		&ChangeAccess{access.Change{ExpectVersion: 3, CreateACLs: []access.ACL{deny}}},
 		&ChangeAccess{access.Change{ExpectVersion: 4, Delete: "app", DeleteACLs: []access.ACL{read}}},
-	}
-}
-
-func TestACLsNeedTheirLevel(t *testing.T) {
-	for i, want := range []int{21, 22, 22, 21} {
-		if level := LevelOf(goldenACLCommands()[1+i]); int(level) != want {
-			t.Errorf("command %d has level %d, want %d", i, level, want)
-		}
-	}
-}
-
-func TestRangeLimitNeedsItsLevel(t *testing.T) {
-	if level := LevelOf(goldenRangeLimitCommands()[1]); level != 7 {
-		t.Errorf("level %d", level)
 	}
 }

@@ -108,8 +108,6 @@ func EqualArcs(n int) []metadata.Arc {
 // ConfirmVnode records that the vnode's group has applied its first command.
 type ConfirmVnode struct{ Vnode uint32 }
 
-func (*ConfirmVnode) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *ConfirmVnode) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_ConfirmVnode{ConfirmVnode: &intrav1.ConfirmVnode{Vnode: c.Vnode}}
 }

@@ -88,8 +88,6 @@ type SetBrokerState struct {
 	Nonce         metadata.Nonce
 }
 
-func (*SetBrokerState) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *SetBrokerState) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_SetBrokerState{SetBrokerState: &intrav1.SetBrokerState{
 		Id:            uint64(c.ID),
@@ -146,8 +144,6 @@ func (c *SetBrokerState) apply(s *State) (*State, Result) {
 // RemoveBroker permanently removes a decommissioning broker, unless it is the last one or a vnode
 // split is in progress.
 type RemoveBroker struct{ ID storage.BrokerID }
-
-func (*RemoveBroker) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *RemoveBroker) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_RemoveBroker{RemoveBroker: &intrav1.RemoveBroker{Id: uint64(c.ID)}}
@@ -237,8 +233,6 @@ type BrokerReady struct {
 	Generation uint32
 }
 
-func (*BrokerReady) requiredLevel() storage.Level { return storage.FirstLevel }
-
 func (c *BrokerReady) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_BrokerReady{BrokerReady: &intrav1.BrokerReady{
 		Id:         uint64(c.ID),
@@ -277,16 +271,8 @@ func (c *BrokerReady) apply(s *State) (*State, Result) {
 type RetireReplicas struct {
 	ID               storage.BrokerID
 	ExpectGeneration uint32
-	// To, if not 0, is the new generation instead of the next one. It needs
-	// storage.LevelSkippedGenerations.
+	// To, if not 0, is the new generation instead of the next one.
 	To uint32
-}
-
-func (c *RetireReplicas) requiredLevel() storage.Level {
-	if c.To != 0 {
-		return storage.LevelSkippedGenerations
-	}
-	return storage.FirstLevel
 }
 
 func (c *RetireReplicas) encodeTo(p *intrav1.RootCommand) {
@@ -412,8 +398,6 @@ type RefreshBroker struct {
 	Boot         storage.Boot
 	JournalGroup uint64
 }
-
-func (*RefreshBroker) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *RefreshBroker) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_RefreshBroker{RefreshBroker: &intrav1.RefreshBroker{

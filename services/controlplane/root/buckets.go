@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -14,8 +13,6 @@ type PauseTiering struct {
 	ExpectVersion uint64
 	Paused        bool
 }
-
-func (*PauseTiering) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *PauseTiering) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_PauseTiering{PauseTiering: &intrav1.PauseTiering{
@@ -49,8 +46,6 @@ type ClaimBucket struct {
 	Last, Next tiering.Claim
 	SameAs     string
 }
-
-func (*ClaimBucket) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *ClaimBucket) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_ClaimBucket{ClaimBucket: &intrav1.ClaimBucket{

@@ -10,15 +10,18 @@ import (
 // A command is declared in the file of its subject, followed by its methods and by the method of
 // decoder that reverses encodeTo. The only list of all commands is in decodeBody.
 type Command interface {
-	// requiredLevel returns the highest feature level that the command or any of its values needs.
-	// See LevelOf.
-	requiredLevel() storage.Level
 	// encodeTo sets the body of a log entry.
 	encodeTo(*intrav1.RootCommand)
 	// apply returns the next state, or the same one if nothing has changed. It must be
 	// deterministic, and its results at a released level must never change, because old logs are
 	// replayed. Only Found is applied before the cluster exists.
 	apply(*State) (*State, Result)
+}
+
+// gatedCommand is a command whose log entry does not always have the level storage.FloorLevel.
+type gatedCommand interface {
+	// requiredLevel returns the level of the log entry. See LevelOf.
+	requiredLevel() storage.Level
 }
 
 // levelCommand is a command that can change the cluster's feature level. A machine stops before

@@ -54,8 +54,6 @@ func (s *State) CanRaiseFactor(isRunning func(storage.BrokerID) bool) bool {
 // idempotent.
 type RaiseFactor struct{}
 
-func (*RaiseFactor) requiredLevel() storage.Level { return storage.LevelGrowingFactor }
-
 func (*RaiseFactor) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_RaiseFactor{RaiseFactor: &intrav1.RaiseFactor{}}
 }

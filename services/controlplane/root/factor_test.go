@@ -79,7 +79,7 @@ func TestFactorRisesWithTheThirdBrokerAndNeverFalls(t *testing.T) {
 
 func TestChosenFactorDoesNotRise(t *testing.T) {
 	inv.Covers(t, "INV-A7")
-	const current = storage.CurrentLevel
+	const current = storage.LevelGrowingFactor
 	one := Settings{ReplicationFactor: new(1)}
 	for _, c := range []struct {
 		name               string

@@ -7,11 +7,15 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/malachilog/malachi/e2e/inv"
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -113,8 +117,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
 	golden(t, "testdata/level18-credentials.golden", goldenCredentialCommands())
-	// This log has a refused ACL for User:*, which would now be encoded with a later level.
-	replayGolden(t, "testdata/level21-acls.golden", 4)
+	replayGolden(t, "testdata/level21-acls.golden")
 	golden(t, "testdata/level22-deny.golden", goldenACLCommands())
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
@@ -123,11 +126,45 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level23-revocations.golden", goldenRevocationCommands())
 }
 
+// golden checks a frozen log: the encoder must still write its commands, and its bytes must still
+// have their results. With -rewrite, it writes the log of a level that is not released.
 func golden(t *testing.T, path string, commands []Command) {
 	t.Helper()
+	level, _ := strconv.Atoi(regexp.MustCompile(`\d+`).FindString(path))
+	if *rewrite && storage.Level(level) > storage.FloorLevel {
+		writeGolden(t, path, level, commands)
+	}
+	entries := replayGolden(t, path)
+	if len(entries) != len(commands) {
+		t.Fatalf("%s has %d entries, want %d", path, len(entries), len(commands))
+	}
+	for i, c := range commands {
+		// A release chose the lowest level that the command needed.
+		var header intrav1.RootCommand
+		if err := proto.Unmarshal(entries[i], &header); err != nil {
+			t.Fatal(err)
+		}
+		if got := encodeAt(t, storage.Level(header.GetLevel()), c); !bytes.Equal(got, entries[i]) {
+			t.Errorf("%s: command %d is encoded as %x, want %x", path, i, got, entries[i])
+		}
+	}
+}
+
+func encodeAt(t tester, level storage.Level, cmd Command) []byte {
+	t.Helper()
+	p := &intrav1.RootCommand{Level: uint32(level)}
+	cmd.encodeTo(p)
+	entry, err := deterministic.Marshal(p)
+	if err != nil {
+		t.Fatalf("encode %T: %v", cmd, err)
+	}
+	return entry
+}
+
+func writeGolden(t *testing.T, path string, level int, commands []Command) {
+	t.Helper()
 	var b strings.Builder
-	fmt.Fprintf(&b, "# level %s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
-		regexp.MustCompile(`\d+`).FindString(path))
+	fmt.Fprintf(&b, "# level %d: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n", level)
 	m := New(storage.CurrentLevel)
 	for _, c := range commands {
 		entry, err := Encode(c)
@@ -137,23 +174,14 @@ func golden(t *testing.T, path string, commands []Command) {
 		fmt.Fprintf(&b, "entry %x\n  %T -> %x\n", entry, c, apply(t, m, c).Encode())
 	}
 	fmt.Fprintf(&b, "snapshot %x\n", snapshot(t, m))
-	if *rewrite {
-		if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	golden, err := os.ReadFile(path)
-	if err != nil {
+	if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	if b.String() != string(golden) {
-		t.Fatalf("%s differs:\n%s", path, b.String())
-	}
-	replayGolden(t, path, len(commands))
 }
 
-// replayGolden checks the answers and the snapshot of a log from its file alone.
-func replayGolden(t *testing.T, path string, wantEntries int) {
+// replayGolden checks the answers and the snapshot of a log from its file alone, and returns its
+// entries.
+func replayGolden(t *testing.T, path string) (entries [][]byte) {
 	t.Helper()
 	golden, err := os.ReadFile(path)
 	if err != nil {
@@ -161,7 +189,6 @@ func replayGolden(t *testing.T, path string, wantEntries int) {
 	}
 	m := New(storage.CurrentLevel)
 	var answer []byte
-	entries := 0
 	for i, l := range strings.Split(string(golden), "\n") {
 		kind, text, _ := strings.Cut(strings.TrimSpace(l), " ")
 		raw, _ := hex.DecodeString(text)
@@ -172,7 +199,7 @@ func replayGolden(t *testing.T, path string, wantEntries int) {
 				t.Fatalf("line %d: %v", i+1, err)
 			}
 			answer = r.Encode()
-			entries++
+			entries = append(entries, raw)
 		case strings.HasPrefix(kind, "*"):
 			if _, want, _ := strings.Cut(l, "-> "); hex.EncodeToString(answer) != want {
 				t.Fatalf("line %d: answer %x, want %s", i+1, answer, want)
@@ -187,7 +214,5 @@ func replayGolden(t *testing.T, path string, wantEntries int) {
 			}
 		}
 	}
-	if entries != wantEntries {
-		t.Fatalf("%d entries in the file", entries)
-	}
+	return entries
 }

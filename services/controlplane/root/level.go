@@ -8,10 +8,16 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelOf returns the feature level that a command requires, which is stored in its log entry.
-// Fields, values and settings added later require their own level, because an older version would
-// ignore or reject them.
-func LevelOf(cmd Command) storage.Level { return cmd.requiredLevel() }
+// LevelOf returns the feature level that a command requires, which is stored in its log entry. It
+// is the floor, with two exceptions. A field, value or setting above the floor requires its own
+// level, because an older version would ignore or reject it. The commands that bring a cluster to
+// the floor keep their first level, because brokers of any release can receive them.
+func LevelOf(cmd Command) storage.Level {
+	if c, ok := cmd.(gatedCommand); ok {
+		return c.requiredLevel()
+	}
+	return storage.FloorLevel
+}
 
 // SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised
 // To.

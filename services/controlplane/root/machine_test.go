@@ -31,11 +31,8 @@ type tester interface {
 
 func apply(t tester, m *Machine, cmd Command) Result {
 	t.Helper()
-	b, err := Encode(cmd)
-	if err != nil {
-		t.Fatalf("encode %T: %v", cmd, err)
-	}
-	r, err := m.Apply(b)
+	// A machine that is limited to a level below the floor gets the entries of such a release.
+	r, err := m.Apply(encodeAt(t, min(LevelOf(cmd), m.understood), cmd))
 	if err != nil {
 		t.Fatalf("apply %T: %v", cmd, err)
 	}
@@ -503,8 +500,8 @@ func TestGenerationIsSkippedOnlyUpwardsAndWithinItsLimit(t *testing.T) {
 		1: OutcomeInvalid, MaxSkippedGeneration: OutcomeOK, MaxSkippedGeneration + 1: OutcomeInvalid,
 	} {
 		cmd := &RetireReplicas{ID: broker, ExpectGeneration: MaxGeneration, To: to}
-		if _, res := cmd.apply(s); res.Outcome != outcome || LevelOf(cmd) != storage.LevelSkippedGenerations {
-			t.Errorf("to %d: %+v, at level %d", to, res, LevelOf(cmd))
+		if _, res := cmd.apply(s); res.Outcome != outcome {
+			t.Errorf("to %d: got %+v, want the outcome %d", to, res, outcome)
 		}
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -36,8 +35,6 @@ type MoveBucket struct {
 	ExpectVersion uint64
 	KeepClaim     bool
 }
-
-func (*MoveBucket) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *MoveBucket) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_MoveBucket{MoveBucket: &intrav1.MoveBucket{

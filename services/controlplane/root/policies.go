@@ -330,13 +330,7 @@ type UpdatePolicy struct {
 }
 
 func (c *UpdatePolicy) requiredLevel() storage.Level {
-	level := storage.FirstLevel
-	if c.Time != 0 || c.Confirmed {
-		level = storage.LevelHolds
-	}
-	if c.Change.Implied != (Implied{}) {
-		level = storage.LevelImpliedRetention
-	}
+	level := storage.FloorLevel
 	for _, f := range settings {
 		if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
 			level = max(level, f.since)
@@ -451,8 +445,6 @@ type DeletePolicy struct {
 	Nonce         metadata.Nonce
 	ExpectVersion uint64
 }
-
-func (*DeletePolicy) requiredLevel() storage.Level { return storage.FirstLevel }
 
 func (c *DeletePolicy) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_DeletePolicy{DeletePolicy: &intrav1.DeletePolicy{

@@ -130,7 +130,7 @@ func TestNewSettingRequiresItsFeatureLevel(t *testing.T) {
 	}
 	if l := LevelOf(&UpdatePolicy{
 		Change: settingsUpTo(storage.FirstLevel).Change(Settings{}, []string{"tiering_delay"}),
-	}); l != storage.FirstLevel {
+	}); l != storage.FloorLevel {
 		t.Errorf("a command that has nothing to do with it is of level %d", l)
 	}
 	// An older frontend passes on a name that it does not know.

@@ -6,7 +6,6 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/storage"
 )
 
 // MaxSealingKeys limits State.SealingKeys.
@@ -16,8 +15,6 @@ const MaxSealingKeys = 16
 // idempotent. A delayed duplicate does no harm, because brokers keep comparing the stored keys with
 // their admin keys, and seal only for those that they list.
 type SetSealingKey struct{ access.SealingKey }
-
-func (*SetSealingKey) requiredLevel() storage.Level { return storage.LevelSealedUsers }
 
 func (c *SetSealingKey) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_SetSealingKey{SetSealingKey: sealingKeyToProto(c.SealingKey)}
@@ -65,8 +62,6 @@ type RestoreUsers struct {
 	ExpectVersion uint64
 	Backup        access.State
 }
-
-func (*RestoreUsers) requiredLevel() storage.Level { return storage.LevelSealedUsers }
 
 func (c *RestoreUsers) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_RestoreUsers{

@@ -38,8 +38,8 @@ func TestReleasedSettingsEncodeIdentically(t *testing.T) {
 		"b2010410808040ba010310e807c00108ca01071080c0e285e368"
 	s := settingsUpTo(6)
 	s.LocalRetentionMaxBytes.On = false
-	b, err := Encode(&UpdatePolicy{Name: "p", Nonce: nonce(2), Change: s})
-	if got := hex.EncodeToString(b); err != nil || got != released {
-		t.Errorf("%v\n got %s\nwant %s", err, got, released)
+	b := encodeAt(t, 4, &UpdatePolicy{Name: "p", Nonce: nonce(2), Change: s})
+	if got := hex.EncodeToString(b); got != released {
+		t.Errorf("\n got %s\nwant %s", got, released)
 	}
 }

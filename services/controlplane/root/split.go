@@ -85,8 +85,6 @@ type StartSplit struct {
 	Nonce          metadata.Nonce
 }
 
-func (*StartSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
-
 func (c *StartSplit) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_StartSplit{StartSplit: &intrav1.StartSplit{
 		Source: c.Source, Target: c.Target, Token: c.Token, Founder: uint64(c.Founder), Nonce: c.Nonce[:],
@@ -174,8 +172,6 @@ func (c *StartSplit) apply(s *State) (*State, Result) {
 // CancelSplit undoes StartSplit, unless ConfirmVnode was applied. The ID is never reused.
 type CancelSplit struct{ Target uint32 }
 
-func (*CancelSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
-
 func (c *CancelSplit) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_CancelSplit{CancelSplit: &intrav1.CancelSplit{Target: c.Target}}
 }
@@ -209,8 +205,6 @@ func (c *CancelSplit) apply(s *State) (*State, Result) {
 
 // FinishSplit records that Target owns its arc and that the source has discarded it.
 type FinishSplit struct{ Target uint32 }
-
-func (*FinishSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
 
 func (c *FinishSplit) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_FinishSplit{FinishSplit: &intrav1.FinishSplit{Target: c.Target}}

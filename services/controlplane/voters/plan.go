@@ -13,22 +13,19 @@ const (
 	waitsOneMore   = "one more live broker"
 	waitsTwoMore   = "two more live brokers"
 	waitsVoter     = "a voter that is down"
-	waitsFree      = "segments to move off a decommissioning broker"
 	waitsSuccessor = "another live broker to take over the vote"
-	waitsLevel     = "the cluster's level: raise it with `malachi cluster level 2` once all brokers run this version"
 )
 
 // planner classifies a group's members for planning.
 type planner struct {
 	Observation
 	Members
-	brokers        map[storage.BrokerID]Broker
-	promotable     []Replica // non-voters that can be promoted, oldest first
-	keep           []Replica // voters to keep, oldest first
-	remove         []Replica // voters to remove, dead ones first
-	liveKeep       []Replica // voters to keep that are running
-	blockedByLevel bool      // a remaining broker cannot rejoin at this feature level
-	enoughBrokers  bool      // enough brokers remain for Wanted voters
+	brokers       map[storage.BrokerID]Broker
+	promotable    []Replica // non-voters that can be promoted, oldest first
+	keep          []Replica // voters to keep, oldest first
+	remove        []Replica // voters to remove, dead ones first
+	liveKeep      []Replica // voters to keep that are running
+	enoughBrokers bool      // enough brokers remain for Wanted voters
 }
 
 // Plan returns the next membership change of a group, or what it is waiting for. No change loses a
@@ -39,11 +36,7 @@ func Plan(m Members, s Observation) (Change, string) {
 	if ch, ok := l.planNonVoters(); ok {
 		return ch, ""
 	}
-	ch, waits := l.planVoters()
-	if ch.Kind == None && waits == "" && l.blockedByLevel {
-		waits = waitsLevel
-	}
-	return ch, waits
+	return l.planVoters()
 }
 
 func newPlanner(m Members, s Observation) *planner {
@@ -76,9 +69,8 @@ func newPlanner(m Members, s Observation) *planner {
 			l.remove = slices.Insert(l.remove, 0, r)
 		}
 	}
-	// A fourth voter means that a vote is being moved. The surplus voter must rejoin as a
-	// non-voter, which needs per-group replica numbers.
-	if len(l.keep) > Wanted && l.enoughBrokers && l.Numbered {
+	// A fourth voter means that a vote is being moved. The surplus voter rejoins as a non-voter.
+	if len(l.keep) > Wanted && l.enoughBrokers {
 		l.markSurplus()
 	}
 	return l
@@ -137,11 +129,9 @@ func (l *planner) planNonVoters() (Change, bool) {
 		if _, isMember := l.Find(b.ID); isMember || (b.Leaving && b.Free) {
 			continue
 		}
-		// Without per-group numbers, an older leader would treat a higher number as retired.
-		if n := l.Number(b.ID, b.MinNumber); n <= MaxNumber && (l.Numbered || n == b.MinNumber) {
+		if n := l.Number(b.ID, b.MinNumber); n <= MaxNumber {
 			return Change{Follow, Replica{b.ID, n}}, true
 		}
-		l.blockedByLevel = l.blockedByLevel || (!l.Numbered && !b.Leaving)
 	}
 	for _, r := range l.Followers {
 		if b := l.brokers[r.Broker]; l.isRetired(r) || (b.Leaving && b.Free) {
@@ -168,32 +158,13 @@ func (l *planner) votersWithout(r Replica) []Replica {
 	return slices.DeleteFunc(slices.Clone(l.Voters), func(o Replica) bool { return o == r })
 }
 
-// isStaying reports whether a replica and its broker remain in the cluster.
-func (l *planner) isStaying(r Replica) bool {
-	b, known := l.brokers[r.Broker]
-	return known && !b.Leaving && r.Number >= b.MinNumber
-}
-
-// removeVoter removes a voter, transferring leadership first if needed.
-func (l *planner) removeVoter(r Replica, successors []Replica) (Change, string) {
+// removeVoter removes a voter, transferring leadership first if needed. Its broker can rejoin as a
+// non-voter with its next number.
+func (l *planner) removeVoter(r Replica, successors []Replica) Change {
 	if r == l.Leader {
-		return Change{Transfer, successors[0]}, ""
+		return Change{Transfer, successors[0]}
 	}
-	if l.Numbered {
-		return Change{Remove, r}, "" // the broker can rejoin as a non-voter with its next number
-	}
-	// At this feature level, a broker cannot rejoin a group that has removed its current replica.
-	b, known := l.brokers[r.Broker]
-	isCurrent := known && r.Number >= b.MinNumber
-	switch {
-	case isCurrent && b.Leaving && !b.Free && l.IsRunning(r):
-		return Change{}, waitsFree // it needs the group until its data has moved
-	case l.isStaying(r):
-		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
-	case isCurrent && b.ExitsOnRemoval && l.IsRunning(r):
-		return Change{}, waitsLevel // its process would exit
-	}
-	return Change{Remove, r}, ""
+	return Change{Remove, r}
 }
 
 // planVoters plans promotions and voter removals.
@@ -202,7 +173,7 @@ func (l *planner) planVoters() (Change, string) {
 	// new one.
 	for _, r := range l.remove {
 		if !l.IsRunning(r) && len(l.Voters) > 2 && (len(l.promotable) > 0 || !l.enoughBrokers) {
-			return l.removeVoter(r, l.liveKeep)
+			return l.removeVoter(r, l.liveKeep), ""
 		}
 	}
 	if l.enoughBrokers {
@@ -224,8 +195,7 @@ func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 	if hasEnoughVoters && len(l.liveKeep) > 0 {
 		for _, r := range l.remove { // remove a live voter only after adding its replacement
 			if l.failureTolerance(l.votersWithout(r)) >= minTolerance {
-				ch, waits = l.removeVoter(r, l.liveKeep)
-				return ch, waits, true
+				return l.removeVoter(r, l.liveKeep), "", true
 			}
 		}
 	}
@@ -258,7 +228,7 @@ func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 // planMove begins to move a vote to a better failure domain. All voters must be running, so that
 // four of them still tolerate a failure.
 func (l *planner) planMove() Change {
-	if !l.Numbered || len(l.liveKeep) < len(l.Voters) {
+	if len(l.liveKeep) < len(l.Voters) {
 		return Change{}
 	}
 	settled := slices.DeleteFunc(slices.Clone(l.promotable), func(r Replica) bool {
@@ -290,9 +260,6 @@ func (l *planner) planSingleVoter() (Change, string) {
 		isOlder := len(l.Voters) == 1 && l.sortByAge([]Replica{first, l.Voters[0]})[0] == first
 		shouldTakeOver := len(l.keep) == 0 || isOlder
 		if shouldTakeOver && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(first)) >= 1) {
-			if !l.Numbered && len(l.Voters) == 1 && len(l.keep) > 0 {
-				return Change{}, "" // the current voter could not be demoted afterwards
-			}
 			return Change{Promote, first}, ""
 		}
 	}
@@ -306,16 +273,13 @@ func (l *planner) planSingleVoter() (Change, string) {
 	}
 	keeper := keepers[0]
 	rest := l.votersWithout(keeper)
-	if !l.Numbered && slices.ContainsFunc(rest, l.isStaying) {
-		return Change{}, waitsLevel // wait until both extra voters can be removed
-	}
 	// Dead voters go first, because removing one cannot cost the group its live quorum.
 	slices.SortStableFunc(rest, func(a, b Replica) int {
 		return map[bool]int{true: 1}[l.IsRunning(a)] - map[bool]int{true: 1}[l.IsRunning(b)]
 	})
 	if len(rest) > 0 {
 		if l.failureTolerance(l.votersWithout(rest[0])) >= 0 {
-			return l.removeVoter(rest[0], []Replica{keeper})
+			return l.removeVoter(rest[0], []Replica{keeper}), ""
 		}
 		return Change{}, fmt.Sprintf("%s: broker %s", waitsVoter, rest[0].Broker)
 	}

@@ -200,7 +200,7 @@ func (w *simWorld) sight(g *simGroup) Observation {
 		}
 	}
 	return Observation{
-		Leader: *g.leader, Brokers: brokers, Numbered: true, SpreadBy: "zone", Key: uint64(g.i),
+		Leader: *g.leader, Brokers: brokers, SpreadBy: "zone", Key: uint64(g.i),
 		Removed:   func(b storage.BrokerID) bool { _, there := v.find(b); return !there && b <= v.newest },
 		IsRunning: func(r Replica) bool { return w.asked(g, r) },
 		IsOverdue: func(b storage.BrokerID) bool { return b != leader.id && (leader.deaf || w.broker(b).late) },

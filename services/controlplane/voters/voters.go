@@ -86,8 +86,6 @@ type Broker struct {
 	Expected bool
 	// MinNumber is its lowest valid replica number.
 	MinNumber uint32
-	// ExitsOnRemoval means that it runs a version that exits when one of its replicas is removed.
-	ExitsOnRemoval bool
 	// Settling means that it returned only recently. It may replace a voter that must go, but no
 	// vote moves to it merely for a better spread.
 	Settling bool
@@ -110,9 +108,6 @@ type Observation struct {
 	// AwaitThird is set for a while after the members changed. Two voters then wait
 	// for a third, so that one late answer does not leave the group on one disk.
 	AwaitThird bool
-	// Numbered means that the feature level supports per-group replica numbers, which demotion
-	// requires.
-	Numbered bool
 	// SpreadBy is the attribute that defines failure domains, and Key the placement key of the
 	// group.
 	SpreadBy string

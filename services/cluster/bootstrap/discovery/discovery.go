@@ -128,7 +128,7 @@ type Applicant struct {
 	// Start is the start to register. Its Boot is 0 if the broker only requests admission.
 	Start Start
 	// Again means that a cluster recovery has left it out. Its request has a start nonce but no
-	// boot, which older versions take for a plain admission.
+	// boot.
 	Again bool
 	// MinGeneration is above the numbers of its former Raft replicas, if Again is set.
 	MinGeneration uint32
@@ -149,9 +149,6 @@ type Admission struct {
 	// Generation counts how often its metadata replicas were replaced because it was offline for
 	// too long.
 	Generation uint32
-	// Boot and JournalGroup are the registered values, or 0 if it never registered.
-	Boot         storage.Boot
-	JournalGroup uint64
 }
 
 // Known holds the addresses of a cluster member.

@@ -12,8 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrUnknownMember refuses a broker that a cluster recovery has forgotten. Versions before 0.7.0
-// recognize its text at the start of a refusal, so that must not change.
+// ErrUnknownMember refuses a broker that a cluster recovery has forgotten.
 var ErrUnknownMember = errors.New("unknown_member")
 
 // SetAdmitter enables Join. Until then, and without a cluster, Join returns a retriable error.
@@ -105,8 +104,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 		return nil, err
 	}
 	s.log.InfoContext(ctx, "broker admitted", "broker", n.Broker.String(), "rpc", n.RPC)
-	res := &intrav1.JoinResponse{ClusterId: cluster[:], Generation: admitted.Generation,
-		RegisteredBoot: uint64(admitted.Boot), RegisteredGroup: admitted.JournalGroup, Registered: req.GetBoot() > 0}
+	res := &intrav1.JoinResponse{ClusterId: cluster[:], Generation: admitted.Generation, Registered: req.GetBoot() > 0}
 	for _, k := range admitted.Known[:min(len(admitted.Known), maxKnown)] {
 		res.Known = append(res.Known, &intrav1.KnownBroker{
 			Broker: uint64(k.Broker), RpcAddress: k.RPC, RaftAddress: k.Raft, GossipAddress: k.Gossip,

@@ -378,14 +378,9 @@ type JoinResponse struct {
 	Known []*KnownBroker `protobuf:"bytes,3,rep,name=known,proto3" json:"known,omitempty"`
 	// Number of times that the broker's Raft replicas were retired after a long outage.
 	Generation uint32 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The broker's previously registered boot number and journal position. A disk with lower values
-	// was cloned or rolled back.
-	RegisteredBoot  uint64 `protobuf:"varint,5,opt,name=registered_boot,json=registeredBoot,proto3" json:"registered_boot,omitempty"`
-	RegisteredGroup uint64 `protobuf:"varint,6,opt,name=registered_group,json=registeredGroup,proto3" json:"registered_group,omitempty"`
 	// Whether the start in the request was registered.
 	Registered bool `protobuf:"varint,7,opt,name=registered,proto3" json:"registered,omitempty"`
-	// With refused: a cluster recovery has forgotten the broker, which can join again. Unset before
-	// version 0.7.0.
+	// With refused: a cluster recovery has forgotten the broker, which can join again.
 	UnknownMember *bool `protobuf:"varint,20,opt,name=unknown_member,json=unknownMember,proto3,oneof" json:"unknown_member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -445,20 +440,6 @@ func (x *JoinResponse) GetKnown() []*KnownBroker {
 func (x *JoinResponse) GetGeneration() uint32 {
 	if x != nil {
 		return x.Generation
-	}
-	return 0
-}
-
-func (x *JoinResponse) GetRegisteredBoot() uint64 {
-	if x != nil {
-		return x.RegisteredBoot
-	}
-	return 0
-}
-
-func (x *JoinResponse) GetRegisteredGroup() uint64 {
-	if x != nil {
-		return x.RegisteredGroup
 	}
 	return 0
 }
@@ -810,7 +791,7 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x0emin_generation\x18\r \x01(\rR\rminGeneration\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8a\x02\n" +
 	"\fJoinResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -818,14 +799,12 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x05known\x18\x03 \x03(\v2 .malachi.internal.v1.KnownBrokerR\x05known\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x04 \x01(\rR\n" +
-	"generation\x12'\n" +
-	"\x0fregistered_boot\x18\x05 \x01(\x04R\x0eregisteredBoot\x12)\n" +
-	"\x10registered_group\x18\x06 \x01(\x04R\x0fregisteredGroup\x12\x1e\n" +
+	"generation\x12\x1e\n" +
 	"\n" +
 	"registered\x18\a \x01(\bR\n" +
 	"registered\x12*\n" +
 	"\x0eunknown_member\x18\x14 \x01(\bH\x00R\runknownMember\x88\x01\x01B\x11\n" +
-	"\x0f_unknown_member\"\x90\x01\n" +
+	"\x0f_unknown_memberJ\x04\b\x05\x10\x06J\x04\b\x06\x10\a\"\x90\x01\n" +
 	"\vKnownBroker\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
