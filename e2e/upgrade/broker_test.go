@@ -52,6 +52,7 @@ func newSingle(t *testing.T, binary string) *broker {
 func (b *broker) malachi(binary string, words ...string) {
 	b.t.Helper()
 	cmd := exec.CommandContext(b.t.Context(), binary, append([]string{"--server", b.URL()}, words...)...)
+	cmd.Dir = b.Dir
 	if out, err := cmd.CombinedOutput(); err != nil {
 		b.t.Fatalf("malachi %s: %v\n%s", strings.Join(words, " "), err, out)
 	}

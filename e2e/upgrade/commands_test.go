@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
@@ -84,22 +83,17 @@ var scriptCommands = []struct {
 // build is a version with its broker and the directory of its source.
 type build struct{ version, binary, source string }
 
-// eachMixedPair runs a test with this build and each of the last two releases, in both roles.
-// Each release also runs it alone, which shows that the test expects nothing new.
+// eachMixedPair runs a test with this build and the last release, in both roles. The release also
+// runs it alone, which shows that the test expects nothing new.
 func eachMixedPair(t *testing.T, test func(t *testing.T, clients build, b *broker)) {
-	if testing.Short() {
-		t.Skip("make test ALL=1 runs it")
-	}
+	released := build{lastRelease.version, buildLastRelease(t), unpackLastRelease(t)}
 	current := build{"current", testhost.Binary(t), "../.."}
-	for _, r := range releases[len(releases)-2:] {
-		released := build{r.version, buildRelease(t, r.commit), unpackRelease(t, r.commit)}
-		for _, pair := range [][2]build{{current, released}, {released, current}, {released, released}} {
-			t.Run(fmt.Sprintf("client=%s,broker=%s", pair[0].version, pair[1].version), func(t *testing.T) {
-				b := newSingle(t, pair[1].binary)
-				b.Start()
-				test(t, pair[0], b)
-			})
-		}
+	for _, pair := range [][2]build{{current, released}, {released, current}, {released, released}} {
+		t.Run(fmt.Sprintf("client=%s,broker=%s", pair[0].version, pair[1].version), func(t *testing.T) {
+			b := newSingle(t, pair[1].binary)
+			b.Start()
+			test(t, pair[0], b)
+		})
 	}
 }
 
@@ -174,27 +168,6 @@ func buildProvider(t *testing.T, source string) string {
 		t.Fatalf("build the provider: %v\n%s", err, out)
 	}
 	return dir
-}
-
-// The CLI cannot find the encodings of a key at such a broker, and must not pretend to.
-func TestKeysWithASchemaAreRefusedAtABrokerThatCannotResolveThem(t *testing.T) {
-	if testing.Short() {
-		t.Skip("make test ALL=1 runs it")
-	}
-	b := newSingle(t, buildRelease(t, "b399dc72"))
-	b.Start()
-	b.malachi(b.Binary, "topic", "create", "t")
-	framed := client.Record{Key: []byte("\x00\x00\x00\x00\x01\x06ann"), Value: []byte("v")}
-	if err := connect(t, "none", b).Produce(t.Context(), "t", framed); err != nil {
-		t.Fatal(err)
-	}
-	for _, line := range []string{"topic erase t --key ann --yes", "produce t --key ann --tombstone", "get t ann --decode"} {
-		args := append([]string{"--server", b.URL()}, strings.Fields(line)...)
-		code, _, all := runForCode(t, exec.CommandContext(t.Context(), testhost.Binary(t), args...))
-		if code == 0 || !strings.Contains(all, "upgrade") {
-			t.Errorf("%s exits with %d, want a failure that asks for an upgrade:\n%s", line, code, all)
-		}
-	}
 }
 
 func TestTerraformWorksWithMixedVersions(t *testing.T) {

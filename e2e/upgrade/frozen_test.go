@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -57,6 +56,8 @@ type releasedState struct {
 	Accounts *releasedAccounts
 	// KeyCursor is set from level 22 on.
 	KeyCursor string
+	// KeysCursor is set from level 23 on.
+	KeysCursor string
 }
 
 func toJSON(t *testing.T, m proto.Message) json.RawMessage {
@@ -149,6 +150,7 @@ func TestFreeze(t *testing.T) {
 		keyCursor := writeJobs(t, b, *freeze)
 		writeInheritedHold(t, b, *freeze)
 		writeDeletedTopics(t, b, *freeze)
+		keysCursor := writeRooms(t, b, *freeze)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -168,7 +170,7 @@ func TestFreeze(t *testing.T) {
 		copyRecord(t, c, "copying", 1)
 		writeVisit(t, b, len(visitCodecs)-1)
 		s := ask(t, c)
-		s.KeyCursor = keyCursor
+		s.KeyCursor, s.KeysCursor = keyCursor, keysCursor
 		s.Level, s.Vnodes, s.Accounts = readLevel(t, c), describeVnodes(t, c), accounts
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
 		if err != nil {
@@ -184,18 +186,11 @@ func TestFreeze(t *testing.T) {
 		}
 		s.Cursor = reader.Cursor()
 		s.Access = writeUsers(t, b)
+		awaitBackupOfUsers(t, b)
 		b.Signal(end)
 		b.Wait()
-		body, err := json.MarshalIndent(s, "", " ")
-		if err == nil {
-			err = os.WriteFile(filepath.Join(b.Dir, "said.json"), body, 0o600)
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		pack(t, filepath.Join("testdata", *frozenVersion+map[syscall.Signal]string{
-			syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed",
-		}[end]+".tar.zst"), b.Dir)
+		name := map[syscall.Signal]string{syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed"}[end]
+		packWithState(t, *frozenVersion+name, b.Dir, s)
 	}
 }
 
@@ -210,14 +205,7 @@ func listFrozen() (versions []string) {
 // frozen extracts an archived data directory and loads its expected state.
 func frozen(t *testing.T, name string) (dir string, s releasedState) {
 	t.Helper()
-	dir = unpack(t, filepath.Join("testdata", name+".tar.zst"))
-	body, err := os.ReadFile(filepath.Join(dir, "said.json"))
-	if err == nil {
-		err = json.Unmarshal(body, &s)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	dir = unpackWithState(t, name, &s)
 	return dir, s
 }
 
@@ -323,8 +311,8 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 			if got, _ := read(t, c, "bills", client.Earliest()); got != written["bills"]+1 {
 				t.Errorf("with one more record there are %d", got)
 			}
-			if level := readLevel(t, c); level != max(before.Level, 1) {
-				t.Errorf("the cluster is at level %d: only an operator raises it", level)
+			if level := readLevel(t, c); level != max(before.Level, int32(storage.FloorLevel)) {
+				t.Errorf("the cluster is at level %d, want its own level or the floor", level)
 			}
 			if before.Level >= 3 {
 				if !sendBatch(t, b, 1, elasticRecords/2, elasticRecords) {
@@ -357,7 +345,7 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	b.Bucket, b.Kafka = b.Bucket+"-of-its-own", testport.Reserve(t, 1)[0]
 	b.Start()
 	restore := []string{"restore", "--from", "dir:" + filepath.Join(dir, "bucket"), "--yes"}
-	if before.Level >= int32(storage.LevelWatermarks) {
+	if before.Level >= documentsLevel {
 		restore = append(restore, "--rewind-groups") // so the positions come from the release's watermark
 	}
 	b.malachi(binary, restore...)
@@ -379,7 +367,7 @@ func restoreFrozenBucket(t *testing.T, version string) {
 		checkFoldedTopic(t, c, true)
 	}
 	if before.Level >= declaredLevel {
-		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
+		checkRefused(t, b, listMechanisms(testPassword)[0]) // only an admin key opens the backup of the users
 	}
 	checkLaterFormats(t, b, c, before, true)
 }
@@ -417,6 +405,9 @@ func checkLaterFormats(t *testing.T, b *broker, c *client.Client, before release
 		checkVisits(t, b, c, restored)
 		checkJobs(t, b, c, before.KeyCursor)
 		checkInheritedHold(t, c)
+	}
+	if before.Level >= roomsLevel {
+		checkRooms(t, b, c, before.KeysCursor)
 	}
 	// A restore brings back no checkpoints, counts of late records or deleted topics.
 	if before.Level >= visitsLevel && !restored {

@@ -2,7 +2,6 @@ package upgrade
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"maps"
 	"strings"
@@ -11,11 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/e2e/testcluster"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/core/partition"
-	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // The formats of feature levels 7 to 15: the topic "table" is indexed, compacted and erased, and
@@ -126,76 +120,5 @@ func checkKeyedTopics(t *testing.T, b *broker, c *client.Client, restored bool) 
 	}
 	if got := consumeEvents(t, b, len(unread)); !maps.Equal(got, unread) {
 		t.Errorf("the Kafka group continues with %v, want %v", got, unread)
-	}
-}
-
-// Without the level that stores holds, a protected topic keeps less only by a confirmed request.
-func TestUnconfirmedDeletionIsRefusedUntilItCanBeHeld(t *testing.T) {
-	inv.Covers(t, "INV-F1")
-	b := newSingle(t, testhost.Binary(t))
-	b.Dir, _ = frozen(t, "0.2.0-stopped")
-	b.Start()
-	defer b.Stop()
-	admin := connect(t, "none", b).Admin()
-	limit := func(n uint64) *v1.PolicySettings {
-		return &v1.PolicySettings{RetentionMaxBytes: &v1.MaxBytes{Bound: &v1.MaxBytes_Max{Max: n}}}
-	}
-	unprotected := testcluster.Call(
-		t,
-		admin.UpdatePolicy,
-		&v1.UpdatePolicyRequest{Name: "cold", Settings: limit(1 << 28)},
-	)
-	confirmed := testcluster.Call(t, admin.UpdatePolicy,
-		&v1.UpdatePolicyRequest{Name: "keep", Settings: limit(1 << 29), ConfirmDeletion: true})
-	for _, r := range []*v1.Reductions{unprotected.GetReductions(), confirmed.GetReductions()} {
-		if r.GetCount() == 0 || r.GetHeldCount() != 0 {
-			t.Errorf("below the level: %v", r)
-		}
-	}
-	update := &v1.UpdatePolicyRequest{Name: "keep", Settings: limit(1 << 28)}
-	for _, err := range []error{
-		errorOf(admin.UpdatePolicy(t.Context(), update)),
-		errorOf(admin.UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "bills", Policy: new("cold")})),
-	} {
-		if text := fmt.Sprint(
-			err,
-		); !strings.Contains(text, "protected topic bills") ||
-			!strings.Contains(text, "level 16") {
-			t.Errorf("below the level: %v", err)
-		}
-	}
-	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: 16})
-	if r := testcluster.Call(t, admin.UpdatePolicy, update).GetReductions(); r.GetHeldCount() != 1 {
-		t.Errorf("at the level: %v", r)
-	}
-}
-
-func TestFormerPartitionGetsAnOrdinaryTombstoneBelowLevel17(t *testing.T) {
-	b := newSingle(t, testhost.Binary(t))
-	b.Dir, _ = frozen(t, "0.2.0-stopped")
-	b.Start()
-	defer b.Stop()
-	c, key := connect(t, "none", b), []byte("k")
-	for (partition.Topic{Count: 2, Partitioner: partition.Murmur2}).HomeOf(key) == 0 {
-		key = append(key, 'k')
-	}
-	for _, at := range []struct{ level, records int32 }{{16, 3}, {17, 2}} {
-		name := fmt.Sprint("level", at.level)
-		testcluster.Call(t, c.Admin().RaiseLevel, &v1.RaiseLevelRequest{Level: at.level})
-		testcluster.Call(
-			t,
-			c.Admin().CreateTopic,
-			&v1.CreateTopicRequest{Name: name, KafkaPartitions: 1, Partitioner: "murmur2"},
-		)
-		err := c.Produce(t.Context(), name, client.Record{Key: key})
-		testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: name, KafkaPartitions: new(int32(2))})
-		err = errors.Join(err, c.Produce(t.Context(), name, client.Record{Key: key, Tombstone: true}))
-		var records int32
-		for _, failure := range c.History(t.Context(), name, key, client.HistoryConfig{}) {
-			records, err = records+1, errors.Join(err, failure)
-		}
-		if err != nil || records != at.records {
-			t.Errorf("level %d: %d records, want %d: %v", at.level, records, at.records, err)
-		}
 	}
 }

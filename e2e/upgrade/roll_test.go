@@ -17,6 +17,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
@@ -24,7 +25,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// releases lists the versions that support a rolling upgrade to this build, and a downgrade.
+// releases lists the versions whose data this build must open.
 var releases = []struct {
 	version, commit string
 	level           int32 // the highest that it supports
@@ -36,56 +37,100 @@ var releases = []struct {
 	{"0.5.0", "cfaa4112", 20},
 	{"0.6.0", "b399dc72", 21},
 	{"0.7.0", "a977fe51", 22},
+	{"0.8.0", "0af4f454", 23},
 }
 
-// buildRelease builds a commit of this repository.
-func buildRelease(t *testing.T, release string) string {
+// lastRelease is the version that supports a rolling upgrade to this build, and a downgrade.
+var lastRelease = releases[len(releases)-1]
+
+func TestFloorIsTheLevelOfARelease(t *testing.T) {
+	for _, r := range releases {
+		if storage.Level(r.level) == storage.FloorLevel && r.version == storage.FloorRelease {
+			return
+		}
+	}
+	t.Errorf("no release is version %s with level %d, so no cluster could upgrade online",
+		storage.FloorRelease, storage.FloorLevel)
+}
+
+// buildLastRelease builds it from the repository's history, and so makes the test a long one.
+func buildLastRelease(t *testing.T) string {
 	t.Helper()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
 	// With -trimpath, the directory does not force a rebuild.
-	return testhost.Build(t, release, unpackRelease(t, release), "-trimpath")
+	return testhost.Build(t, lastRelease.commit, unpackLastRelease(t), "-trimpath")
 }
 
-// unpackRelease returns a directory with a commit's files. It skips the test if the clone lacks it.
-func unpackRelease(t *testing.T, release string) string {
+// unpackLastRelease returns a directory with its files. It skips the test if the clone lacks them.
+func unpackLastRelease(t *testing.T) string {
 	t.Helper()
-	if exec.Command("git", "cat-file", "-e", release+"^{commit}").Run() != nil {
+	commit := lastRelease.commit
+	if exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run() != nil {
 		t.Skipf("WARNING: no rolling upgrade was tried: commit %s is not in this clone (git fetch "+
-			"--unshallow brings it)", release)
+			"--unshallow brings it)", commit)
 	}
 	dir := t.TempDir()
 	if out, err := exec.Command("sh", "-c",
-		"git -C ../.. archive "+release+" | tar -x -C "+dir).CombinedOutput(); err != nil {
-		t.Fatalf("unpack %s: %v\n%s", release, err, out)
+		"git -C ../.. archive "+commit+" | tar -x -C "+dir).CombinedOutput(); err != nil {
+		t.Fatalf("unpack %s: %v\n%s", commit, err, out)
 	}
 	return dir
 }
 
-// load writes to a topic until stop is called, which returns how many records of each key were
-// acknowledged: all that were written.
-func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, stop func() []int) {
+// writers write to a topic in the background.
+type writers struct {
+	t       *testing.T
+	acked   atomic.Int64
+	counts  []int
+	cancel  context.CancelFunc
+	running sync.WaitGroup
+}
+
+func startWriters(t *testing.T, c *client.Client, topic string) *writers {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
-	acked = new(atomic.Int64)
-	counts := make([]int, 4)
-	var writers sync.WaitGroup
-	for w := range counts {
-		writers.Go(func() {
-			for ; ctx.Err() == nil; counts[w]++ {
+	w := &writers{t: t, counts: make([]int, 4), cancel: cancel}
+	for i := range w.counts {
+		w.running.Go(func() {
+			for ; ctx.Err() == nil; w.counts[i]++ {
 				if err := c.Produce(t.Context(), topic, client.Record{
-					Key: fmt.Appendf(nil, "writer-%d", w), Value: strconv.AppendInt(nil, int64(counts[w]), 10),
+					Key: fmt.Appendf(nil, "writer-%d", i), Value: strconv.AppendInt(nil, int64(w.counts[i]), 10),
 				}); err != nil {
 					t.Errorf("write: %v", err)
 					return
 				}
-				acked.Add(1)
+				w.acked.Add(1)
 			}
 		})
 	}
-	return acked, func() []int {
-		cancel()
-		writers.Wait()
-		return counts
+	return w
+}
+
+func (w *writers) awaitProgress() {
+	w.t.Helper()
+	from := w.acked.Load()
+	testwait.Until(w.t, "writes continue", func() bool { return w.acked.Load() >= from+50 })
+}
+
+// roll restarts the brokers in turn with a binary, while the writes continue.
+func (w *writers) roll(binary string, brokers ...*broker) {
+	w.t.Helper()
+	for _, b := range brokers {
+		w.awaitProgress()
+		b.Stop()
+		w.awaitProgress()
+		b.Binary = binary
+		b.Start()
 	}
+}
+
+// stop returns how many records of each key were acknowledged: all that were written.
+func (w *writers) stop() []int {
+	w.cancel()
+	w.running.Wait()
+	return w.counts
 }
 
 // checkTopic checks that a topic has all acknowledged records in order. Records in flight during a
@@ -136,90 +181,60 @@ func tree(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// The test upgrades, downgrades and upgrades again under load. If this build has a higher feature
-// level, it then raises the level, which prevents further downgrades.
+// The test upgrades, downgrades and upgrades again under load. It then raises the feature level,
+// which prevents further downgrades.
 func TestRollingUpgradeAndDowngrade(t *testing.T) {
-	if testing.Short() {
-		t.Skip("make test ALL=1 runs it")
-	}
-	inv.Covers(t, "INV-O8", "INV-M17")
-	for _, r := range releases {
-		t.Run(r.version, func(t *testing.T) {
-			t.Parallel()
-			rollThereAndBack(t, r.commit, r.level+1)
-		})
-	}
-}
-
-func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
-	older, newer := buildRelease(t, release), testhost.Binary(t)
+	inv.Covers(t, "INV-O8", "INV-M17", "INV-M19")
+	older, newer := buildLastRelease(t), testhost.Binary(t)
 	cluster, all := newCluster(t, 3, older)
-	hasTransactions := nextLevel > transactionsLevel
-	if hasTransactions {
-		for _, b := range all {
-			b.Kafka = testport.Reserve(t, 1)[0]
-		}
+	for _, b := range all {
+		b.Kafka = testport.Reserve(t, 1)[0]
 	}
 	cluster.Start()
 	all[0].malachi(older, "topic", "create", "roll", "--ranges", "4")
 	c := connect(t, "s2", all...)
-	acked, stop := load(t, c, "roll")
-	grow := func() {
-		t.Helper()
-		from := acked.Load()
-		testwait.Until(t, "writes continue", func() bool { return acked.Load() >= from+50 })
-	}
-	roll := func(binary string, brokers ...*broker) {
-		t.Helper()
-		for _, b := range brokers {
-			grow()
-			b.Stop()
-			grow()
-			b.Binary = binary
-			b.Start()
-		}
-	}
-	level := func(to int32) error {
-		_, err := c.Admin().RaiseLevel(t.Context(), &v1.RaiseLevelRequest{Level: to})
+	w, transact := startWriters(t, c, "roll"), newAccounts(t, all).transactAndAddPartitions
+	raise := func() error {
+		_, err := c.Admin().RaiseLevel(t.Context(), &v1.RaiseLevelRequest{Level: lastRelease.level + 1})
 		return err
 	}
-	topics, transact := 4, func() {}
-	if hasTransactions {
-		topics, transact = 5, newAccounts(t, all).transactAndAddPartitions
-	}
-	roll(newer, all[:2]...)
+	w.roll(newer, all[:2]...)
 	transact()
 	all[1].malachi(newer, "topic", "create", "of-both")
-	if nextLevel > 3 { // each version's client against the other's broker
-		all[0].malachi(older, "topic", "update", "roll", "--ranges", "8")
-		all[0].malachi(older, "consume", "roll", "--group", "g", "-n", "20")
-		all[2].malachi(newer, "consume", "roll", "--group", "g", "-n", "20")
-	}
-	if err := level(nextLevel); err == nil {
+	// Each version's client calls the other's broker.
+	all[0].malachi(older, "topic", "update", "roll", "--ranges", "8")
+	all[0].malachi(older, "consume", "roll", "--group", "g", "-n", "20")
+	all[2].malachi(newer, "consume", "roll", "--group", "g", "-n", "20")
+	if raise() == nil {
 		t.Error("the level is raised while a broker does not understand it")
 	}
-	roll(newer, all[2])
-	roll(older, all[:2]...)
+	all[0].malachi(newer, "cluster", "level", "--postpone", "30d")
+	w.roll(newer, all[2])
+	postponed := readStatus(t, all[2]).GetLevelPostponedUntil().AsTime()
+	w.roll(older, all[:2]...)
 	transact()
-	roll(older, all[2])
+	w.roll(older, all[2])
 	all[2].malachi(older, "topic", "create", "of-the-older")
-	roll(newer, all...)
-	hasNextLevel := nextLevel <= int32(storage.CurrentLevel)
-	if err := level(nextLevel); (err == nil) != hasNextLevel {
-		t.Fatalf("raise the level to %d: %v", nextLevel, err)
+	w.roll(newer, all...)
+	if got := readStatus(t, all[1]).GetLevelRisesAt(); got == nil || !got.AsTime().Equal(postponed) {
+		t.Errorf("after a downgrade and an upgrade, the level rises at %v, want the postponed time %v", got, postponed)
+	}
+	if err := raise(); err != nil {
+		t.Fatal(err)
 	}
 	all[0].malachi(newer, "topic", "create", "of-the-newer")
-	grow()
-	if hasNextLevel {
-		all[1].Stop()
-		checkDowngradeIsRefused(t, all[1], older)
-		all[1].Binary = newer
-		all[1].Start()
-	}
+	w.awaitProgress()
+	all[1].Stop()
+	checkDowngradeIsRefused(t, all[1], older)
+	all[1].Binary = newer
+	all[1].Start()
 	transact()
-	counts := stop()
-	checkEachBroker(t, all, counts, topics)
-	t.Logf("%d records", acked.Load())
+	checkEachBroker(t, all, w.stop(), 5)
+}
+
+func readStatus(t *testing.T, b *broker) *v1.GetClusterStatusResponse {
+	t.Helper()
+	return testcluster.Call(t, connect(t, "none", b).Admin().GetClusterStatus, &v1.GetClusterStatusRequest{})
 }
 
 func checkEachBroker(t *testing.T, all []*broker, counts []int, topics int) {
