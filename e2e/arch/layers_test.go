@@ -29,8 +29,13 @@ var layers = [][]string{
 	{"services/segments/replica"},
 
 	{
-		"services/cluster/bootstrap", "services/cluster/decommission", "services/cluster/membership",
-		"services/cluster/health", "services/cluster/diskspace", "services/cluster/zones",
+		"services/cluster/bootstrap",
+		"services/cluster/decommission",
+		"services/cluster/membership",
+		"services/cluster/health",
+		"services/cluster/diskspace",
+		"services/cluster/zones",
+		"services/cluster/levelraise",
 	},
 	{"services/cluster/redundancy"},
 

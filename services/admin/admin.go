@@ -86,6 +86,7 @@ type Deps struct {
 	Stats        Stats
 	ControlPlane ControlPlane
 	Cluster      Cluster
+	LevelRaise   LevelRaise
 	Vnodes       Vnodes
 	Peers        Peers
 	Local        Local

@@ -95,17 +95,6 @@ func (s *Service) SetBrokerState(
 	return &v1.SetBrokerStateResponse{Broker: &v1.Broker{Id: id.String()}}, nil // already removed
 }
 
-// RaiseLevel raises the cluster's feature level.
-func (s *Service) RaiseLevel(ctx context.Context, req *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error) {
-	if req.GetLevel() < 1 {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "level %d: want 1 or more", req.GetLevel())
-	}
-	if err := s.deps.Cluster.RaiseLevel(ctx, storage.Level(req.GetLevel())); err != nil {
-		return nil, err
-	}
-	return &v1.RaiseLevelResponse{Level: req.GetLevel()}, nil
-}
-
 // ListBlockedRanges collects the blocked ranges from all brokers.
 func (s *Service) ListBlockedRanges(
 	ctx context.Context, req *v1.ListBlockedRangesRequest,
@@ -204,6 +193,7 @@ func (s *Service) describeCluster(ctx context.Context, page *v1.PageRequest) (*v
 
 		ClusterName: s.deps.ClusterName,
 	}
+	s.addLevelSchedule(ctx, out)
 	var parts []statusEntry
 	for _, b := range brokers {
 		parts = append(parts, statusEntry{"b" + b.ID.String(), func() {

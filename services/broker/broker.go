@@ -38,6 +38,7 @@ import (
 	"github.com/malachilog/malachi/services/cluster/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/cluster/decommission"
 	"github.com/malachilog/malachi/services/cluster/diskspace"
+	"github.com/malachilog/malachi/services/cluster/levelraise"
 	"github.com/malachilog/malachi/services/cluster/membership"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -99,6 +100,7 @@ type Broker struct {
 	repair       *repair.Service
 	decommission *decommission.Service
 	slot         *decommission.Slot
+	levelRaise   *levelraise.Service
 	scaleIn      *decommission.ScaleIn // nil without Config.StatefulSet
 	ops          *ops.Server
 	tier         *tier.Service
@@ -230,7 +232,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	if err := b.openDataDir(); err != nil {
 		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, explainStoreDamage(b.explainDiskFull(err)))
 	}
-	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane} {
+	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.openLevelRaise} {
 		if err := step(ctx); err != nil {
 			return nil, b.explainDecommission(ctx, explainRaftDamage(b.fs, b.self, b.explainDiskFull(err)))
 		}

@@ -44,6 +44,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("recovery-check", b.watchRecoveries)
 	start("decommission", b.decommission.Run)
 	start("slot-takeover", b.slot.Run)
+	start("level-raise", b.levelRaise.Run)
 	start("partition-history", b.former.Run)
 	start("disk-space", b.space.Run)
 	start("schema-refresh", b.schemas.Run)

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,7 +152,8 @@ func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*member
 	}
 }
 
-// openControlPlane verifies this start, joins the Raft groups and registers the boot.
+// openControlPlane verifies this start, joins the Raft groups and registers the boot. It returns
+// only when the cluster is at storage.FloorLevel or above.
 func (b *Broker) openControlPlane(ctx context.Context) error {
 	m := b.dir.Marker()
 	cluster, err := bootstrap.ParseClusterID(m.Cluster)
@@ -209,7 +211,9 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	b.backEdges.controlPlane.Bind(b.cp)
 	b.startEarlyJob("presence-probes", b.presence.Run)
 	b.startEarlyJob("storage-state-gossip", b.gossipStorageState)
+	// Other brokers register through this one, which can be what lets the level reach the floor.
 	b.node.StartAdmitting(b.cp)
+	b.setStartupStepFunc(func() string { return cmp.Or(b.cp.DescribeFloorWait(), b.describeRegistration()) })
 	if err := b.cp.Register(ctx, b.boot, m.Proof, b.advertisedAddresses()); err != nil {
 		return err
 	}
@@ -220,6 +224,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	}
 	_, err = b.dir.Update(func(m *datadir.Marker) {
 		m.Founding, m.Joining, m.Registered = false, false, true
+		recordUpgrade(m)
 		m.RaftDir = locateRaftDir(b.cfg)
 		m.RaftFloor = b.cp.RaftFloor() // so that a replaced directory is refused after a crash too
 	})
@@ -290,16 +295,6 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 		_, err := b.cp.UpdatePolicy(ctx, u)
 		return err
 	})
-}
-
-// saveFeatureLevel writes the feature level to the marker, so that an older version refuses the
-// data directory before changing it.
-func (b *Broker) saveFeatureLevel(l storage.Level) error {
-	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
-	if err == nil {
-		b.store.SetLevel(l)
-	}
-	return err
 }
 
 // advertisedAddresses returns this broker's advertised addresses by listener name.

@@ -277,6 +277,7 @@ func (n *network) servePeerServices(b *Broker) {
 		})
 		intrav1connect.RegisterConditionalPeerServiceHandler(s, b.conditional)
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
+		intrav1connect.RegisterLevelServiceHandler(s, b.levelRaise)
 		intrav1connect.RegisterAccessPeerServiceHandler(s, b.users)
 		intrav1connect.RegisterStatsServiceHandler(s, b.stats)
 		intrav1connect.RegisterTrafficServiceHandler(s, b.rates)

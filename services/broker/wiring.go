@@ -285,6 +285,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	adminAPI := admin.New(admin.Deps{
 		ControlPlane: b.cp,
 		Cluster:      b.cp,
+		LevelRaise:   b.levelRaise,
 		Vnodes:       b.cp.Splitter,
 		Stats:        b.stats,
 		Peers:        view,

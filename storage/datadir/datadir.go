@@ -45,6 +45,10 @@ type Marker struct {
 	// Level is the highest feature level the cluster reached while this broker was a member. A
 	// build that does not support it leaves the directory unchanged.
 	Level storage.Level `json:"level"`
+	// SupportedLevel is the highest feature level of the version that last registered, and
+	// UpgradeTime is when such a version first did. An older version drops or resets both.
+	SupportedLevel storage.Level `json:"supported_level,omitempty"`
+	UpgradeTime    storage.Time  `json:"upgrade_time,omitempty"`
 	// Journal is set once a journal exists. A missing journal is then corruption.
 	Journal bool `json:"journal"`
 	// Founding is set while this broker bootstraps the cluster, including after a crash during
@@ -59,7 +63,7 @@ type Marker struct {
 	Proof      uint64 `json:"proof,omitempty"`
 	// RaftDir is where the last start found the Raft directory, for offline checks. It is relative
 	// if it is inside this directory. RaftFloor and JournalFloor are how far the Raft log and the
-	// journal were durable at the last stop. Versions before 0.7.0 drop these three fields.
+	// journal were durable at the last stop.
 	RaftDir      string `json:"raft_dir,omitempty"`
 	RaftFloor    string `json:"raft_floor,omitempty"`
 	JournalFloor uint64 `json:"journal_floor,omitempty"`
@@ -67,7 +71,7 @@ type Marker struct {
 	// run on this directory.
 	GivenUp string `json:"given_up,omitempty"`
 	// ScalingIn is set while this broker's decommission, if any, is due to a scale-in of its
-	// StatefulSet. Versions before 0.8.0 drop it.
+	// StatefulSet.
 	ScalingIn bool `json:"scaling_in,omitempty"`
 	// Time is when a broker last ran here with a clock that it trusted, in ns since 1970.
 	Time storage.Time `json:"time,omitempty"`

@@ -99,7 +99,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	}
 	a.describeClients(out)
 	a.addWarnings(out)
-	out.Summary += a.describeRepairs() + a.describeSettings() + a.describeUnchecked()
+	out.Summary += a.describeRepairs() + a.describeSettings() + a.describeLevel() + a.describeUnchecked()
 	switch {
 	case writes == v1.ClusterHealth_FAILING:
 		out.State = v1.ClusterHealth_DOWN

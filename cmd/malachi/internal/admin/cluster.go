@@ -24,7 +24,6 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/host/machine"
@@ -127,7 +126,7 @@ UNDER-REPLICATED OPEN counts open segments with too few current replicas.`,
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			healthTable(resp, row)
 			row("CLUSTER", "LEVEL", "BROKERS", "SHARDS", "VERSION", "ACCESS")
-			mode := max(resp.GetAccessMode(), v1.AccessMode_OPEN) // older versions report none
+			mode := resp.GetAccessMode()
 			row(resp.GetClusterId(), resp.GetLevel(), len(resp.GetBrokers()), resp.GetVnodes(), resp.GetVersion(),
 				strings.ToLower(mode.String()))
 			if mode < v1.AccessMode_ENFORCE {
@@ -224,28 +223,6 @@ func storageText(b *v1.Broker) string {
 		word += ", " + terminal.Size(b.GetDiskFreeBytes()) + " free"
 	}
 	return word
-}
-
-func newClusterLevel(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{
-		Use: "level N", Short: "Raise the cluster's feature level",
-		Long: `Raise the cluster's feature level. Every broker, including any that is offline,
-must support the new level. This cannot be undone, and prevents a downgrade to
-versions without that level.`,
-		Args: flags.OneArg("level"),
-	}
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		n, err := values.Count[int32](args[0])
-		if err != nil || n == 0 {
-			return exit.Usage("level %q: want a positive integer", args[0])
-		}
-		_, err = session.CallAdmin(cmd, "raise level", api.RaiseLevel, &v1.RaiseLevelRequest{Level: n})
-		if err == nil {
-			terminal.Say(std.Err, "the cluster is at feature level %d", n)
-		}
-		return err
-	}
-	return cmd
 }
 
 func newBroker(std terminal.Streams) *cobra.Command {
