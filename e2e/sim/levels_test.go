@@ -8,8 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// drawUpgrade lets a third of the scripts start as a cluster does after an upgrade: at the floor level,
-// which a random step raises.
+// drawUpgrade lets a third of the scripts start as a cluster does after an upgrade: at the floor
+// level, which a random step raises.
 func drawUpgrade(s script) script {
 	rng, length := rand.New(rand.NewPCG(s.seed, 4)), len(s.steps)
 	if length > 0 && rng.IntN(3) == 0 {

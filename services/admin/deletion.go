@@ -117,7 +117,7 @@ func (s *Service) flushBeforeDeletion(
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
-	if requested := req.GetFlushTimeout(); requested != nil { // it limits the flush and FindSaved, but not the read
+	if requested := req.GetFlushTimeout(); requested != nil { // it limits the flush, but not the read
 		var stop context.CancelFunc
 		ctx, stop = context.WithTimeout(ctx, requested.AsDuration())
 		defer stop()
@@ -137,7 +137,7 @@ func (s *Service) flushBeforeDeletion(
 	if s.shouldDrain(req, t) {
 		return t, metadata.SavedPart, whyNot // the end of the drain records what was saved
 	}
-	return t, s.deps.Tier.FindSaved(ctx, t), whyNot
+	return t, s.deps.Tier.FindSaved(t), whyNot
 }
 
 // ListDeletedTopics lists the deletions that are recent enough for an undelete.

@@ -38,7 +38,7 @@ type Backup interface {
 	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
 	FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error
 	FlushBeforeDeletion(context.Context, *metadata.Topic) (whyNot string)
-	FindSaved(context.Context, *metadata.Topic) metadata.Saved
+	FindSaved(*metadata.Topic) metadata.Saved
 	BackUpErasure(context.Context, *metadata.Topic) bool
 	ReadBackup(context.Context) (complete storage.Time, interval time.Duration)
 	CheckUsersBackup(context.Context) *manifests.UsersBackup

@@ -154,8 +154,8 @@ func (leaderlessTopics) ReadTopic(context.Context, string) (*metadata.Topic, err
 	return nil, storage.ErrUnavailable
 }
 
-// An older broker reports a cache miss as a deleted topic. Unless the deletion is
-// confirmed, the records of other ranges may be stored.
+// Unless the metadata confirms a deletion that a primary reports, the records of other ranges may
+// be stored.
 func TestUnconfirmedDeletionHasUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 2)

@@ -149,42 +149,16 @@ func (s *Service) requestPriority(ctx context.Context, b storage.BrokerID, topic
 	_, _ = s.deps.SeeObject(ctx, b, storage.SegmentID{Range: storage.RangeID{Topic: topic}}, 0, false)
 }
 
-// FindSaved returns which of a topic's records are in a bucket now, or SavedPart once ctx ends.
-// A finished flush does not imply SavedAll, because writers can have continued during it.
-func (s *Service) FindSaved(ctx context.Context, t *metadata.Topic) metadata.Saved {
-	if !s.Topics.Policy(t).Tiering {
-		for seg := range topics.SealedSegments(t) {
-			if seg.Location() != nil { // it was tiered earlier, or restored
-				return metadata.SavedPart
-			}
-		}
-		return metadata.SavedNothing
+// FindSaved returns which of a topic's records are in a bucket after a deletion without a drain.
+// That is never SavedAll, because writers can continue until the deletion.
+func (s *Service) FindSaved(t *metadata.Topic) metadata.Saved {
+	if s.Topics.Policy(t).Tiering {
+		return metadata.SavedPart
 	}
-	for ctx.Err() == nil {
-		now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
-		if err != nil || now.UID != t.UID || hasUploadBacklog(now) {
-			break
-		}
-		ends, err := s.readCommittedEnds(ctx, now)
-		if err != nil { // a primary may still be opening the segment that follows the flush
-			_ = pause.For(ctx, deletionPollInterval)
-			continue
-		}
-		for i, r := range now.Owners() {
-			if ends[i] > r.SealedEnd {
-				return metadata.SavedPart
-			}
-		}
-		return metadata.SavedAll
-	}
-	return metadata.SavedPart
-}
-
-func hasUploadBacklog(t *metadata.Topic) bool {
 	for seg := range topics.SealedSegments(t) {
-		if seg.AwaitsUpload() {
-			return true
+		if seg.Location() != nil { // it was tiered earlier, or restored
+			return metadata.SavedPart
 		}
 	}
-	return false
+	return metadata.SavedNothing
 }

@@ -204,8 +204,8 @@ func TestConvertedTopicEqualsOneThatWasCreatedWithPartitions(t *testing.T) {
 	})
 }
 
-// restoreAsOld continues in a cluster at the floor level, as after an upgrade. edit gives each topic
-// the state that an earlier version would have stored.
+// restoreAsOld continues in a cluster at the floor level, as after an upgrade. edit gives each
+// topic the state that an earlier version would have stored.
 func (f *fixture) restoreAsOld(edit func(*manifest.Topic)) *fixture {
 	f.run("tiering", "flush")
 	bucket, cluster := f.Cluster.Bucket, f.clusterID()

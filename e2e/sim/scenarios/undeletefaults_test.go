@@ -1,12 +1,10 @@
 package scenarios
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -75,25 +73,20 @@ func TestUndeleteReportsTheLossOfOpenSegments(t *testing.T) {
 	})
 }
 
-func TestUndeleteReportsWritesAfterTheLastFlush(t *testing.T) {
+func TestFlushedDeletionDoesNotDependOnItsDrain(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, setup{bucket: true}, func(f *fixture) {
-		f.createNumbered(10, "")
-		ctx, stop := context.WithCancel(f.ctx)
-		defer stop()
-		sdk := f.newClient()
-		var writer sync.WaitGroup
-		writer.Go(func() {
-			for ctx.Err() == nil && sdk.Produce(ctx, topic, client.Record{}) == nil {
-				f.Sleep(time.Millisecond)
-			}
+	simulate(t, oneTiered, func(f *fixture) {
+		uid := f.createNumbered(10, "")
+		if res := call(f, f.admin().DeleteTopic, &v1.DeleteTopicRequest{Name: topic}); !res.GetFlushed() {
+			f.t.Fatalf("got %+v, want Flushed", res)
+		}
+		f.PowerLoss(f.Running()...)
+		segments := slices.DeleteFunc(f.listKeys(), func(key string) bool {
+			return !strings.Contains(key, uid) || !strings.HasSuffix(key, ".seg")
 		})
-		f.flush()
-		f.deleteUnflushed()
-		stop()
-		writer.Wait()
-		f.expect(7, "topic undelete t", "newest records can be missing")
-		f.requireLosses(2)
+		if len(segments) != 2 {
+			f.t.Errorf("the bucket has the segments %v, want one of each partition", segments)
+		}
 	})
 }
 

@@ -57,7 +57,6 @@ type Memberships interface {
 type ControlPlane interface {
 	Memberships
 	CachedState() *root.State
-	ReadState(context.Context) (*root.State, error)
 	CachedTopic(name string) (*metadata.Topic, bool)
 	CachedTopicsOfAllShards() iter.Seq[*metadata.Topic]
 	CachedGroup(metadata.GroupID) *group.Group
