@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"runtime"
 	"slices"
-	"sync/atomic"
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/klauspost/compress/zstd"
@@ -54,9 +53,6 @@ type Converted struct {
 
 // Converters decodes pages. It is safe for concurrent use.
 type Converters struct {
-	// AllowsVerbatim has no effect.
-	AllowsVerbatim atomic.Bool
-
 	idle     chan *converter
 	large    chan struct{}
 	decoders decompress.Pool
