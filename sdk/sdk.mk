@@ -75,8 +75,8 @@ conformance: .tools/gotestsum sdk-packages
 	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
 .PHONY: sdk-compat
-sdk-compat: .tools/gotestsum sdk-packages ## Test: run the SDKs against a broker of 0.7.0, and its SDKs against this broker
-	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=a977fe51
+sdk-compat: .tools/gotestsum sdk-packages ## Test: run the SDKs against a broker of 0.8.0, and its SDKs against this broker
+	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=0af4f454
 
 # Runs the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry.
 .PHONY: python-apps

@@ -11,6 +11,7 @@ from typing import Any
 from protobuf import Message
 
 from malachi.v1.common_pb import ErrorDetail
+from malachi.v1.produce_pb import GetRoutesResponse
 
 
 @dataclass
@@ -37,6 +38,11 @@ class RawResponse:
 
 # None closes the connection without a response.
 Handler = Callable[[Call], Message[Any] | Refusal | RawResponse | None]
+
+
+def with_level(handle: Handler) -> Handler:
+    """Respond to the client's check of the level, and leave the other calls to `handle`."""
+    return lambda call: GetRoutesResponse(level=23) if call.method == "GetRoutes" else handle(call)
 
 
 class FakeBroker(ThreadingHTTPServer):

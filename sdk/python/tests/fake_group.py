@@ -19,15 +19,15 @@ def key_of(offset: int) -> Payload:
 class FakeGroup:
     PAGE = 4
 
-    def __init__(self, total: int, *, spans: bool = True, crashes: dict[int, int] | None = None) -> None:
-        self.total, self.spans, self.crashes = total, spans, crashes or {}
+    def __init__(self, total: int, *, crashes: dict[int, int] | None = None) -> None:
+        self.total, self.crashes = total, crashes or {}
         self.headers: list[Header] = []  # of every record
         self.committed = 0
         self.joined = False
         self.produced: list[Record] = []
 
     def __call__(self, call: Call) -> Message[Any]:
-        assignment = pb.Assignment(interrupted=bool(self.crashes), ranges=[pb.AssignedRange()])
+        assignment = pb.Assignment(ranges=[pb.AssignedRange(interrupted=bool(self.crashes))])
         match call.method:
             case "Poll":
                 page = self.poll(pb.PollRequest.from_binary(call.body))
@@ -49,7 +49,7 @@ class FakeGroup:
             case "GetCursor":
                 return GetCursorResponse(cursor=str(self.total))
             case "GetRoutes":
-                return GetRoutesResponse(level=8)
+                return GetRoutesResponse(level=23)
         return pb.HeartbeatResponse()
 
     def commit(self, cursor: str, delivered: list[Delivered]) -> None:
@@ -65,6 +65,6 @@ class FakeGroup:
         return FetchResponse(
             cursor=str(offsets.stop),
             records=[FetchedRecord(id=str(offset), key=key_of(offset), headers=self.headers) for offset in offsets],
-            spans=[RecordSpan(offset=start, records=len(offsets))] if self.spans else [],
+            spans=[RecordSpan(offset=start, records=len(offsets))],
             at_tail=not offsets,
         )

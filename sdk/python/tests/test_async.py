@@ -8,7 +8,7 @@ import pytest
 from fake import Call, Refusal, Serve
 from fake_group import FakeGroup
 from protobuf.wkt import Empty
-from test_producer import acknowledge, at_level, sent
+from test_producer import acknowledge, sent, with_routes
 
 from malachi import (
     AsyncClient,
@@ -92,7 +92,7 @@ def test_the_failure_of_a_canceled_send_fails_every_waiting_flush(serve: Serve) 
         return Refusal("not_found")
 
     async def main() -> None:
-        async with AsyncClient(serve(at_level(6, refuse)).url) as client, AsyncProducer(client, "t") as producer:
+        async with AsyncClient(serve(with_routes(refuse)).url) as client, AsyncProducer(client, "t") as producer:
 
             async def flush() -> None:
                 with pytest.raises(MalachiError, match="not_found"):
@@ -111,7 +111,7 @@ def test_the_failure_of_a_canceled_send_fails_every_waiting_flush(serve: Serve) 
 
 
 def test_records_that_the_event_loop_leaves_behind_are_logged(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
-    broker = serve(at_level(6, acknowledge))
+    broker = serve(with_routes(acknowledge))
 
     async def main() -> None:
         await AsyncProducer(AsyncClient(broker.url), "t").enqueue("a")

@@ -4,10 +4,12 @@ from typing import Any
 
 import pytest
 from fake import FakeBroker, Refusal, Serve
+from protobuf import Message
 from protobuf.wkt import Timestamp
 
 from malachi import AsyncClient, Client, Consumer, Filter, Gap, GroupConsumer, MalachiError, SchemaUse
 from malachi._records import to_payload as data
+from malachi.v1 import fetch_pb
 from malachi.v1.common_pb import Header
 from malachi.v1.fetch_pb import (
     DecodeReport,
@@ -18,6 +20,7 @@ from malachi.v1.fetch_pb import (
     ReadLastRequest,
     ReadLastResponse,
 )
+from malachi.v1.produce_pb import GetRoutesResponse
 
 SECOND = datetime.fromtimestamp(1, UTC)
 LOST = ReadLastResponse(gaps=[Gap(kind=Gap.Kind.LOST, range="r")], scanned_bytes=1)
@@ -30,37 +33,27 @@ def keyed(key: bytes, name: str) -> FetchedRecord:
 def serve_pages(serve: Serve, *pages: FetchResponse | ReadLastResponse) -> FakeBroker:
     """Give the pages in turn, and then fail."""
     rest, failure = iter(pages), Refusal("internal")
-    return serve(lambda call: GetCursorResponse(cursor="0") if call.method == "GetCursor" else next(rest, failure))
+    fixed: dict[str, Message[Any]] = {
+        "GetCursor": GetCursorResponse(cursor="0"),
+        "GetRoutes": GetRoutesResponse(level=23),
+    }
+    return serve(lambda call: fixed[call.method] if call.method in fixed else next(rest, failure))
 
 
-@pytest.mark.parametrize(
-    ("selection", "want"),
-    [
-        (Filter(contains=""), "abcd"),
-        (Filter(key=""), "b"),
-        (Filter(key=b"k"), "c"),
-        (Filter(key_prefix=""), "bcd"),
-        (Filter(key_prefix="k", contains="a"), "d"),
-        (Filter(contains="ab"), "a"),
-        (Filter(headers={"h": None}), "bc"),
-        (Filter(headers={"h": ""}), "b"),
-        (Filter(headers=[("h", "1"), ("h", "2")]), "c"),
-        (Filter(headers={"h": None, "x": None}), ""),
-        (Filter(time_from=SECOND), "b"),
-        (Filter(time_until=SECOND), "acd"),
-        (Filter(time_until=datetime.fromtimestamp(0, UTC)), ""),
-    ],
-)
-def test_the_pages_of_an_older_broker_are_filtered_in_the_client(serve: Serve, selection: Filter, want: str) -> None:
-    records = [
-        FetchedRecord(id="a", value=data(b"aab"), time=Timestamp(nanos=999_999_999)),
-        FetchedRecord(id="b", key=data(b""), headers=[Header(key="h", value=data(b""))], time=Timestamp(seconds=1)),
-        FetchedRecord(id="c", key=data(b"k"), headers=[Header(key="h", value=data(v)) for v in (b"1", b"2")]),
-        FetchedRecord(id="d", key=data(b"k2"), value=data(b"ba")),
-    ]
-    broker = serve_pages(serve, FetchResponse(records=records, cursor="1"), FetchResponse(cursor="1", at_tail=True))
+def test_every_condition_of_a_filter_reaches_the_broker(serve: Serve) -> None:
+    headers = {"h": None, "i": ""}
+    selection = Filter(key="", key_prefix=b"p", contains="c", headers=headers, time_from=SECOND, time_until=SECOND)
+    broker = serve_pages(serve, FetchResponse(cursor="0", at_tail=True))
     with Client(broker.url) as client:
-        assert "".join(record.id for record in Consumer(client, "t", filter=selection, exit_at_end=True)) == want
+        assert not list(Consumer(client, "t", filter=selection, exit_at_end=True))
+    assert FetchRequest.from_binary(broker.calls[-1].body).filter == fetch_pb.Filter(
+        key=data(b""),
+        key_prefix=data(b"p"),
+        contains=data(b"c"),
+        headers=[Header(key="h"), Header(key="i", value=data(b""))],
+        time_from=Timestamp(seconds=1),
+        time_until=Timestamp(seconds=1),
+    )
 
 
 def test_a_page_without_a_match_advances_the_cursor(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,7 +61,7 @@ def test_a_page_without_a_match_advances_the_cursor(serve: Serve, monkeypatch: p
     broker = serve_pages(
         serve,
         FetchResponse(cursor="1", scanned_bytes=1),
-        FetchResponse(cursor="2", records=[keyed(b"other", "a")]),
+        FetchResponse(cursor="2", scanned_bytes=1),
         FetchResponse(cursor="3", scanned_bytes=1, records=[keyed(b"k", "b")]),
         FetchResponse(cursor="3", scanned_bytes=0, at_tail=True),
     )
@@ -79,21 +72,20 @@ def test_a_page_without_a_match_advances_the_cursor(serve: Serve, monkeypatch: p
     assert all(request.end and request.filter and request.filter.key == data(b"k") for request in requests)
 
 
-def test_get_continues_backwards_with_larger_pages_on_an_older_broker(serve: Serve) -> None:
+def test_get_continues_backwards(serve: Serve) -> None:
     broker = serve_pages(
         serve,
         ReadLastResponse(start_cursor="3", has_older=True, scanned_bytes=0),
-        ReadLastResponse(start_cursor="2", has_older=True, records=[keyed(b"other", "d")]),
-        ReadLastResponse(has_older=True, records=[keyed(b"k", "a"), keyed(b"k", "b"), keyed(b"other", "c")]),
+        ReadLastResponse(has_older=True, records=[keyed(b"k", "b")]),
         ReadLastResponse(),
     )
     with Client(broker.url) as client:
         record = client.get("t", "k")
         assert record
         assert (record.id, client.get("t", "k")) == ("b", None)
-    assert [call.method for call in broker.calls] == ["GetCursor"] + 4 * ["ReadLast"]
+    assert [call.method for call in broker.calls] == ["GetRoutes"] + 3 * ["ReadLast"]
     requests = [ReadLastRequest.from_binary(call.body) for call in broker.calls[1:]]
-    assert [(request.before, request.count) for request in requests] == [("", 1), ("3", 1), ("2", 1000), ("", 1)]
+    assert [(request.before, request.count) for request in requests] == [("", 1), ("3", 1), ("", 1)]
     assert all(request.filter and request.filter.key == data(b"k") for request in requests)
 
 
@@ -143,16 +135,13 @@ def test_bad_keys_and_filters_are_refused(serve: Serve) -> None:
                 function(**arguments)
 
 
-def test_decode_gives_each_record_its_schemas_and_fails_if_ignored(
-    serve: Serve, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_decode_gives_each_record_its_schemas(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
     records = [FetchedRecord(key=data(b"k"), value_schema=SchemaUse(id=8, type="AVRO"))]
     report = DecodeReport(failed=1, reason="unknown")
     broker = serve_pages(
         serve,
         ReadLastResponse(records=records, scanned_bytes=1, decoding=DecodeReport()),
         FetchResponse(records=records, scanned_bytes=1, decoding=report, cursor="1"),
-        FetchResponse(scanned_bytes=1, cursor="2"),
     )
     with Client(broker.url) as client:
         record = client.get("t", "k", decode=True)
@@ -160,8 +149,6 @@ def test_decode_gives_each_record_its_schemas_and_fails_if_ignored(
         assert (record.key_schema, record.value_schema) == (None, SchemaUse(id=8, type="AVRO"))
         consumer = iter(Consumer(client, "t", decode=True, filter=Filter(contains="x")))
         assert next(consumer).value_schema == record.value_schema
-        with pytest.raises(MalachiError, match="ignored decode"):
-            next(consumer)
         with pytest.raises(MalachiError, match="needs the stored bytes"):
             GroupConsumer(client, "t", "g", decode=True).handle(print, dead_letter_topic="d")
     bodies = {call.method: call.body for call in broker.calls}

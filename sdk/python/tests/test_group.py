@@ -3,20 +3,21 @@ import contextlib
 from typing import Any, Literal
 
 import pytest
-from fake import Call, Refusal, Serve
+from fake import Call, Refusal, Serve, with_level
 from fake_group import FakeGroup
 
 from malachi import AsyncClient, AsyncGroupConsumer, Client, GroupConsumer, MalachiError, Producer, Reason, Record
 from malachi.v1.common_pb import ErrorDetail
-from malachi.v1.fetch_pb import FetchedRecord, FetchResponse
+from malachi.v1.fetch_pb import FetchedRecord, FetchResponse, RecordSpan
 from malachi.v1.group_pb import LeaveRequest, LeaveResponse, PollRequest, PollResponse
 
 
+@with_level
 def poll(call: Call) -> PollResponse | LeaveResponse:
     if call.method != "Poll":
         return LeaveResponse()
     cursor = PollRequest.from_binary(call.body).cursor + "+"
-    page = FetchResponse(cursor=cursor, records=[FetchedRecord(id=cursor)])
+    page = FetchResponse(cursor=cursor, records=[FetchedRecord(id=cursor)], spans=[RecordSpan(records=1)])
     return PollResponse(member="m", alive_ms=600_000, page=page)
 
 
@@ -84,15 +85,6 @@ def test_stop_commits_the_current_record_and_leaves(serve: Serve) -> None:
             if record.id == "1":
                 member.stop()
         assert (group.committed, group.joined) == (2, False)
-
-
-@pytest.mark.parametrize("commit_every", [0, 600])
-def test_stop_finishes_the_page_of_an_older_broker(serve: Serve, commit_every: float) -> None:
-    group = FakeGroup(10, spans=False)
-    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g", commit_every=commit_every) as member:
-        for _ in member:
-            member.stop()
-    assert group.committed == FakeGroup.PAGE
 
 
 def test_a_failed_flush_commits_nothing(serve: Serve) -> None:

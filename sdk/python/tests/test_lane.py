@@ -34,52 +34,52 @@ class ModelBroker:
     def __init__(self, random: Random) -> None:
         self.log: list[int] = []
         self.latest = [0] * RANGES
-        self.contents: list[dict[int | None, list[int]]] = [{} for _ in range(RANGES)]  # by sequence
+        self.contents: list[dict[int, list[int]]] = [{} for _ in range(RANGES)]  # by sequence
         self.stored = 0
         self.calm_until = random.choice([0, 2, 5])  # a sequence; successes let the lane send ahead
         self.random = random
 
-    def transmit(self, sequence: int | None, step: _lane.Send[int], delayed: deque[Call]) -> Call:
+    def transmit(self, step: _lane.Send[int], delayed: deque[Call]) -> Call:
         """A request arrives at once, when its response is due, after its timeout, or never."""
-        deliver, network = functools.partial(self.produce, sequence, step), self.random.randrange(8)
+        deliver, network = functools.partial(self.produce, step), self.random.randrange(8)
         faults: list[Fault | None] = [REFUSED if network == 0 else UNKNOWN] * len(step.items)
         if step.sequence <= self.calm_until:
             network = 4
         if network == 1:  # the response is lost
             deliver()
-        elif network == 2 and sequence:
+        elif network == 2:
             delayed.append(deliver)
         elif network > 3:
             faults = deliver()
         return deliver if network == 3 else lambda: faults
 
-    def produce(self, sequence: int | None, step: _lane.Send[int]) -> list[Fault | None]:
-        """Return the fault of each item. Without a sequence, nothing is deduplicated."""
-        items = step.items
+    def produce(self, step: _lane.Send[int]) -> list[Fault | None]:
+        """Return the fault of each item."""
+        items, sequence = step.items, step.sequence
         misrouted = step.after is not None and step.broker and self.random.randrange(10) == 0
         if misrouted or (step.after or 0) > self.stored:
             return [CONFLICT] * len(items)
         if step.sequence > self.calm_until and self.random.randrange(10) == 0:  # validation can change
-            is_found = sequence and any(self.contents[item % RANGES].get(sequence) for item in items)
+            is_found = any(self.contents[item % RANGES].get(sequence) for item in items)
             return [INVALID_BUT_STORED if is_found else INVALID] * len(items)
         by_range = [self.append(r, sequence, [item for item in items if item % RANGES == r]) for r in range(RANGES)]
         faults = [by_range[item % RANGES] for item in items]
         if not any(faults):
-            self.stored = max(self.stored, sequence or 0)
+            self.stored = max(self.stored, sequence)
         return faults
 
-    def append(self, r: int, sequence: int | None, items: list[int]) -> Fault | None:
+    def append(self, r: int, sequence: int, items: list[int]) -> Fault | None:
         fault = self.random.choice([REFUSED, REFUSED, UNKNOWN, PERMANENT, *[None] * 8])
-        if sequence and sequence <= self.calm_until:
+        if sequence <= self.calm_until:
             fault = None
         if fault and (fault != UNKNOWN or self.random.randrange(2)):
             return fault
-        if sequence and sequence < self.latest[r]:
+        if sequence < self.latest[r]:
             return SUPERSEDED
         if sequence != self.latest[r]:
             self.log += items
             self.contents[r][sequence] = items
-        self.latest[r] = sequence or self.latest[r]
+        self.latest[r] = sequence
         return fault
 
 
@@ -91,7 +91,7 @@ def run(module: ModuleType, random: Random) -> None:
     ahead: dict[int, Call] = {}
     sent: dict[int, list[int]] = {}
     added_at: dict[int, int] = {}
-    upgrade_at = random.choice([0, 300, 1e9])
+    pipelines = random.randrange(3) > 0
     unsent, now = deque(range(ITEMS)), 0
 
     def add_some() -> None:
@@ -112,29 +112,27 @@ def run(module: ModuleType, random: Random) -> None:
             delayed.popleft()()
         if random.randrange(20 if ahead else 200) == 0:
             outcomes += lane.abort(PERMANENT)
-        step = lane.next(now, pipelines=now >= upgrade_at)
+        step = lane.next(now, pipelines=pipelines)
         if isinstance(step, module.Expire):
             check_timeout(step.items)
             outcomes += [_lane.Outcome(item, PERMANENT) for item in step.items]
         if not isinstance(step, module.Send):
             continue
-        sequence = step.sequence if now >= upgrade_at else None
-        if sequence:
-            assert sent.setdefault(sequence, step.items) == step.items, "a sequence has two contents"
-        respond = ahead[step.sequence] if step.after else broker.transmit(sequence, step, delayed)
+        assert sent.setdefault(step.sequence, step.items) == step.items, "a sequence has two contents"
+        respond = ahead[step.sequence] if step.after else broker.transmit(step, delayed)
         ahead.pop(step.sequence, None)
         while later := lane.send_ahead(now):
-            ahead[later.sequence] = broker.transmit(later.sequence, later, delayed)
+            ahead[later.sequence] = broker.transmit(later, delayed)
         faults = respond()
         invalid = frozenset([0] if INVALID in faults or INVALID_BUT_STORED in faults else [])
         evidence = _lane.Evidence(CONFLICT in faults, SUPERSEDED in faults, broker=1, invalid=invalid)
-        final = lane.finish(faults, now, evidence, idempotent=bool(sequence))
-        if sequence and INVALID in faults and now < added_at[step.items[-1]] + 400:
+        final = lane.finish(faults, now, evidence)
+        if INVALID in faults and now < added_at[step.items[-1]] + 400:
             assert len(final) == 1, "a valid item fails with an invalid one"
         if invalid and not set(step.items) & set(broker.log):  # the sequence is still unused
             sent.pop(step.sequence, None)
         assert not any(o.fault in (CONFLICT, SUPERSEDED) for o in final), "an item fails because of another batch"
-        check_timeout([o.item for o in final if o.fault and o.fault.temporary and (sequence or not o.unknown)])
+        check_timeout([o.item for o in final if o.fault and o.fault.temporary])
         outcomes += final
     for request in delayed:
         request()
@@ -164,8 +162,11 @@ MUTATIONS = {
     "a sent batch grows": ("batch.attempts > 0", "False", "two contents"),
     "a sequence is reused": ("self._sequence += 1", "self._sequence = 1", "two contents"),
     "a resend gets a new sequence": ("Send(batch.sequence,", "Send(int(now) + 1,", "stored twice|two contents"),
-    "a resend drops the stored items": ("if idempotent:", "if False:", "two contents"),
-    "an unknown outcome is resent to an old cluster": ("(idempotent or not entry.unknown)", "True", "stored twice"),
+    "a resend drops an item": (
+        "return []  # the",
+        "return [batch.entries.pop()]  # the",
+        "two contents|is stored|early",
+    ),
     "an unknown outcome is forgotten": ("entry.unknown or fault", "fault", "failed item is stored"),
     "a partial success is forgotten": ("entry.stored or fault is None", "fault is None", "failed item is stored"),
     "a sent batch expires as unsent": ("batch.attempts == 0 and ", "", "failed item is stored"),
@@ -202,7 +203,7 @@ def test_a_load_balancer_rarely_gets_a_batch_ahead() -> None:
     while isinstance(step := lane.next(0, pipelines=True), _lane.Send):
         lane.send_ahead(0)
         refusals += bool(step.after)
-        lane.finish([CONFLICT if step.after else None], 0, _lane.Evidence(conflict=bool(step.after)), idempotent=True)
+        lane.finish([CONFLICT if step.after else None], 0, _lane.Evidence(conflict=bool(step.after)))
     assert refusals == 4
 
 
@@ -227,4 +228,4 @@ def test_a_batch_whose_predecessor_went_elsewhere_is_not_awaited(period: int) ->
             route(later)
         assert not stalls[step.sequence]
         evidence = _lane.Evidence(conflict=not taken_by[step.sequence], broker=taken_by[step.sequence])
-        lane.finish([CONFLICT if evidence.conflict else None], 0, evidence, idempotent=True)
+        lane.finish([CONFLICT if evidence.conflict else None], 0, evidence)

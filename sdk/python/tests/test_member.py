@@ -19,8 +19,7 @@ Event = Callable[[], object] | None
 class ModelGroup:
     """A group with one range, whose records are their offsets. Its oldest member owns the range."""
 
-    def __init__(self, *, spans: bool) -> None:
-        self.spans = spans
+    def __init__(self) -> None:
         self.now = 0
         self.committed = 0
         self.processed: set[int] = set()
@@ -58,7 +57,7 @@ class ModelGroup:
             return member, Page("0", [], [])
         start = max(self.committed, int(request.cursor or 0))
         records = list(range(start, end := min(start + 3, TOTAL)))
-        return member, Page(str(end), records, [(SLICE, r + 1) for r in records] if self.spans else [])
+        return member, Page(str(end), records, [(SLICE, r + 1) for r in records])
 
     def leave(self, request: Request) -> None:
         if request.member:
@@ -188,7 +187,7 @@ class Process:
 
 
 def run(module: ModuleType, random: Random, *, concurrent: bool = False) -> None:
-    group = ModelGroup(spans=random.randrange(4) > 0)
+    group = ModelGroup()
     processes = [Process(module, group, random, concurrent=concurrent) for _ in range(2)]
     for turn in itertools.takewhile(lambda _: group.committed < TOTAL, itertools.count()):
         assert turn < 5000, "the group makes no progress"
@@ -236,7 +235,7 @@ MUTATIONS = {
     "a gathered record counts as processed": (
         "self._advance(batch.end,",
         "self._advance(self._flushed,",
-        "unprocessed",
+        "unprocessed|unflushed",
     ),
 }
 
@@ -283,18 +282,6 @@ def test_a_rebalance_waits_for_one_record(shape: Shape) -> None:
     assert state.start_poll().commit.offsets == {SLICE: 1}
 
 
-def test_a_rebalance_at_an_older_broker_waits_for_all_tasks() -> None:
-    state, shape = member_with_page(10, Assignment()), Shape(1, handlers=2)
-    state.end_commit(state.build_request(), 0)
-    state.deliver(shape)
-    task = start_task(state)
-    state.renew(0, ALIVE, Assignment(version=1, generation=1, revoked=True))
-    assert not state.may_read_ahead(state.build_request())
-    assert state.next(0, shape, stopping=False).name == "AWAIT_TASKS"
-    state.finish_task(task)
-    assert state.next(0, shape, stopping=False).name == "FLUSH"
-
-
 def test_a_release_ends_before_the_first_parked_record() -> None:
     state, shape = member_with_page(0, Assignment()), Shape(1, handlers=3)
     stays, moves = (0, 1), (1, 1)
@@ -327,12 +314,11 @@ def test_a_member_that_has_waited_for_its_tasks_at_the_end_polls_again() -> None
     assert state.next(0, shape, stopping=False) is _member.Step.POLL
 
 
-@pytest.mark.parametrize(("can_interleave", "wanted"), [(True, [0, 2, 1]), (False, [0, 1, 2])])
-def test_a_page_is_interleaved_only_if_the_broker_allows_it(*, can_interleave: bool, wanted: list[int]) -> None:
+def test_the_ranges_of_a_page_take_turns() -> None:
     state, shape = member_with_page(0, Assignment()), Shape(1, handlers=3)
     state.next(0, shape, stopping=False)
-    page = Page("a", [0, 1, 2], [((0, 1), 1), ((0, 1), 2), ((1, 1), 3)], can_interleave=can_interleave)
+    page = Page("a", [0, 1, 2], [((0, 1), 1), ((0, 1), 2), ((1, 1), 3)])
     state.accept_page(state.start_poll(), "m", page, 0)
-    for record in wanted:
+    for record in (0, 2, 1):
         assert state.deliver(shape) == [record]
         start_task(state)

@@ -7,42 +7,42 @@ from collections import defaultdict
 from typing import Any
 
 import pytest
-from fake import Call, Refusal, Serve
+from fake import Call, Refusal, Serve, with_level
 from fake_group import FakeGroup
 from protobuf import Message
 
 from malachi import AsyncClient, AsyncGroupConsumer, Client, Consumer, GroupConsumer, Producer, Record, _connection
+from malachi.v1.access_pb import WhoAmIResponse
 from malachi.v1.common_pb import ErrorDetail, Reason
-from malachi.v1.fetch_pb import FetchedRecord, FetchRequest, FetchResponse, GetCursorResponse
+from malachi.v1.fetch_pb import FetchedRecord, FetchRequest, FetchResponse, GetCursorResponse, RecordSpan
 from malachi.v1.group_pb import PollRequest, PollResponse
 from malachi.v1.produce_pb import GetRoutesResponse, ProduceRequest, ProduceResponse, ProduceResult
 
 PATIENCE = 30
 
 
-@pytest.mark.parametrize("level", [20, 21])
-def test_full_batches_overlap_from_level_21(serve: Serve, level: int) -> None:
+def test_full_batches_overlap(serve: Serve) -> None:
     queued, overlapped, after = threading.Event(), threading.Event(), dict[int, int]()
 
     def handle(call: Call) -> Message[Any]:
         if call.method != "Produce":
             queued.wait(PATIENCE)
-            return GetRoutesResponse(level=level)
+            return GetRoutesResponse(level=23)
         request = ProduceRequest.from_binary(call.body)
         after[request.sequence] = request.after_sequence
-        if request.sequence == 4:
+        if request.sequence == 3:
             overlapped.set()
-        if request.sequence == 3 and level == 21:
+        if request.sequence == 2:
             overlapped.wait(PATIENCE)
         return ProduceResponse(results=[ProduceResult(record_count=1)])
 
     broker = serve(handle)
     with Client(broker.url, request_timeout=600) as client, Producer(client, "t", max_batch_bytes=1) as producer:
-        for value in "abcde":
+        for value in "abcd":
             producer.enqueue(value)
         queued.set()
-    assert after == {1: 0, 2: 0, 3: 0, 4: 3 if level == 21 else 0, 5: 0}
-    assert len(broker.calls) == 6
+    assert after == {1: 0, 2: 0, 3: 2, 4: 0}
+    assert len(broker.calls) == 5
 
 
 def test_a_batch_out_of_turn_is_resent_silently(
@@ -54,7 +54,7 @@ def test_a_batch_out_of_turn_is_resent_silently(
     def handle(call: Call) -> Message[Any] | Refusal:
         if call.method != "Produce":
             queued.wait(PATIENCE)
-            return GetRoutesResponse(level=21)
+            return GetRoutesResponse(level=23)
         if refusals and ProduceRequest.from_binary(call.body).sequence == 3:
             return refusals.pop()
         return ProduceResponse(results=[ProduceResult(record_count=1)])
@@ -158,7 +158,7 @@ def test_a_consumer_fetches_ahead_without_moving_its_cursor(serve: Serve) -> Non
         cursor = FetchRequest.from_binary(call.body).cursor
         return FetchResponse(cursor=str(int(cursor) + 1), records=[FetchedRecord(id=cursor)])
 
-    with Client(serve(handle).url) as client:
+    with Client(serve(with_level(handle)).url) as client:
         consumer = Consumer(client, "t", max_records=1)
         for offset, record in zip("012", consumer, strict=False):
             assert all(fetches.acquire(timeout=PATIENCE) for _ in range(2 if offset == "0" else 1))
@@ -172,15 +172,13 @@ def test_a_consumer_follows_its_pages_only_to_a_broker_that_responds(serve: Serv
     def handle(call: Call) -> Message[Any]:
         if call.method != "Fetch":
             return (
-                GetCursorResponse(cursor="c", servers=[other.url])
-                if call.method == "GetCursor"
-                else GetRoutesResponse()
+                GetCursorResponse(cursor="c", servers=[other.url]) if call.method == "GetCursor" else WhoAmIResponse()
             )
         seeds.add(FetchRequest.from_binary(call.body).hint_seed)
         return FetchResponse(cursor="c", server=other.url, records=[FetchedRecord()])
 
     other = serve(handle if reachable else lambda _: Refusal("unavailable"))
-    with Client(serve(handle).url) as client:
+    with Client(serve(with_level(handle)).url) as client:
         for _ in range(2):
             for _ in zip(range(4), Consumer(client, "t"), strict=False):
                 for thread in threading.enumerate():
@@ -194,8 +192,8 @@ def test_a_consumer_follows_its_pages_only_to_a_broker_that_responds(serve: Serv
 def test_a_member_follows_its_pages_only_to_a_broker_that_responds(serve: Serve, reachable: bool) -> None:
     def handle(call: Call) -> Message[Any]:
         if call.method != "Poll":
-            return GetRoutesResponse(servers=[other.url] if call.method == "GetRoutes" else [])
-        page = FetchResponse(cursor="c", server=other.url, records=[FetchedRecord()])
+            return GetRoutesResponse(servers=[other.url], level=23) if call.method == "GetRoutes" else WhoAmIResponse()
+        page = FetchResponse(cursor="c", server=other.url, records=[FetchedRecord()], spans=[RecordSpan(records=1)])
         return PollResponse(member="m", alive_ms=600_000, page=page)
 
     other = serve(handle if reachable else lambda _: Refusal("unavailable"))

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from fake import FakeBroker, Serve
-from test_producer import acknowledge, at_level, sent
+from test_producer import acknowledge, sent, with_routes
 
 from malachi.v1.produce_pb import ProduceRequest
 
@@ -18,7 +18,7 @@ def run(broker: FakeBroker, program: str) -> str:
 
 
 def test_a_child_sends_only_its_own_records_and_both_flush_at_exit(serve: Serve) -> None:
-    broker = serve(at_level(6, acknowledge))
+    broker = serve(with_routes(acknowledge))
     program = """
 import multiprocessing
 producer.send("before")
@@ -41,7 +41,7 @@ def test_records_that_cannot_be_flushed_at_exit_are_reported(serve: Serve) -> No
 
 
 def test_an_exit_hook_can_send_although_no_thread_starts(serve: Serve) -> None:
-    broker = serve(at_level(6, acknowledge))
+    broker = serve(with_routes(acknowledge))
     program = """
 import atexit, threading
 def refuse(_):  # as Python 3.12 does at exit

@@ -14,6 +14,7 @@ import pytest
 from fake import Call, FakeBroker, Handler, Refusal, Serve
 
 from malachi import Client, MalachiError, Producer, Reason, _connection
+from malachi.v1.access_pb import WhoAmIResponse
 from malachi.v1.common_pb import ErrorDetail
 from malachi.v1.produce_pb import (
     GetRoutesResponse,
@@ -25,9 +26,10 @@ from malachi.v1.produce_pb import (
 )
 
 
-def at_level(level: int, produce: Handler) -> Handler:
+def with_routes(produce: Handler) -> Handler:
+    routes = GetRoutesResponse(level=23)
     return lambda call: (
-        produce(call) if call.method == "Produce" else GetRoutesResponse(level=0 if call.method == "WhoAmI" else level)
+        produce(call) if call.method == "Produce" else routes if call.method == "GetRoutes" else WhoAmIResponse()
     )
 
 
@@ -49,20 +51,10 @@ def produce_together(broker: FakeBroker, values: str) -> list[Reason | None]:
     return [error.reason if (error := results[value]) else None for value in values]
 
 
-def test_below_level_6_only_records_that_are_certainly_not_stored_are_resent(serve: Serve) -> None:
-    blocked = ProduceError(code="unavailable", detail=ErrorDetail(reason=Reason.RANGE_BLOCKED))
-    no_quorum = ProduceError(code="unavailable", detail=ErrorDetail(reason=Reason.NO_QUORUM, outcome_unknown=True))
-    errors = [None, blocked, no_quorum]
-    first = [ProduceResponse(results=[ProduceResult(record_indexes=[i], error=e) for i, e in enumerate(errors)])]
-    broker = serve(at_level(5, lambda call: first.pop() if first else acknowledge(call)))
-    assert produce_together(broker, "abc") == [None, None, Reason.NO_QUORUM]
-    assert sent(broker) == [[b"a", b"b", b"c"], [b"b"]]
-
-
 def test_invalid_records_fail_no_others(serve: Serve) -> None:
     reason = Reason.INVALID_RECORD
     first = [Refusal("invalid_argument", ErrorDetail(reason=reason, metadata={"invalid_records": "1-1,3-9"}))]
-    broker = serve(at_level(6, lambda call: first.pop() if first else acknowledge(call)))
+    broker = serve(with_routes(lambda call: first.pop() if first else acknowledge(call)))
     assert produce_together(broker, "abcde") == [None, reason, None, reason, reason]
     assert sent(broker)[1:] == [[b"a", b"c"]]
 
@@ -71,11 +63,11 @@ def test_parts_say_which_records_of_a_failed_request_are_stored(serve: Serve) ->
     error = ProduceError(code="not_found", detail=ErrorDetail(reason=Reason.TOPIC_NOT_FOUND))
     parts = [ProducePart(record_indexes=[1]), ProducePart(record_indexes=[0], error=error)]
     response = ProduceResponse(results=[ProduceResult(record_count=2, error=error, parts=parts)])
-    assert produce_together(serve(at_level(6, lambda _: response)), "ab") == [Reason.TOPIC_NOT_FOUND, None]
+    assert produce_together(serve(with_routes(lambda _: response)), "ab") == [Reason.TOPIC_NOT_FOUND, None]
 
 
 def test_flush_reports_a_failure_that_had_no_callback(serve: Serve) -> None:
-    with Client(serve(at_level(6, lambda _: ProduceResponse())).url) as client:
+    with Client(serve(with_routes(lambda _: ProduceResponse())).url) as client:
         with Producer(client, "t") as producer:
             producer.enqueue("a")
             with pytest.raises(MalachiError, match="does not cover every record; outcome unknown"):
@@ -95,7 +87,7 @@ def test_a_full_buffer_makes_callers_wait_until_they_cancel(serve: Serve) -> Non
             self.checks += 1
             return self.checks > 1
 
-    broker = serve(at_level(6, lambda call: acknowledge(call) if gate.wait() else None))
+    broker = serve(with_routes(lambda call: acknowledge(call) if gate.wait() else None))
     with Client(broker.url) as client, Producer(client, "t", max_buffered_bytes=1) as producer:
         producer.enqueue("a")
         try:
@@ -108,7 +100,7 @@ def test_a_full_buffer_makes_callers_wait_until_they_cancel(serve: Serve) -> Non
 
 
 def test_records_are_checked_against_the_limits(serve: Serve) -> None:
-    with Client(serve(at_level(6, acknowledge)).url) as client, Producer(client, "t") as producer:
+    with Client(serve(with_routes(acknowledge)).url) as client, Producer(client, "t") as producer:
         with pytest.raises(MalachiError, match="size is 1048577: the limit is 1048576"):
             producer.send(bytes(1 << 20), key="k")
         with pytest.raises(MalachiError, match="value is of type dict"):
@@ -116,8 +108,8 @@ def test_records_are_checked_against_the_limits(serve: Serve) -> None:
 
 
 def test_large_record_is_sent_once_its_topic_allows_it(serve: Serve) -> None:
-    routes = GetRoutesResponse(level=21)
-    broker = serve(lambda call: routes if call.method == "GetRoutes" else at_level(21, acknowledge)(call))
+    routes = GetRoutesResponse(level=23)
+    broker = serve(lambda call: routes if call.method == "GetRoutes" else with_routes(acknowledge)(call))
     headers = [(str(i), b"") for i in range(65)]
     with Client(broker.url) as client, Producer(client, "t", compress=False) as producer:
         with pytest.raises(MalachiError, match=r"header count is 65: the limit is 64: raise .* record_max_bytes"):
@@ -156,7 +148,7 @@ def enqueue_interrupted(producer: Producer, at_call: int) -> bool:
 
 
 def test_flush_returns_after_an_interrupt_anywhere_in_enqueue(serve: Serve, overdue: threading.Event) -> None:
-    broker = serve(at_level(6, acknowledge))
+    broker = serve(with_routes(acknowledge))
     with Client(broker.url) as client:
         producer, at_call = Producer(client, "t", max_buffered_bytes=1), 0
         while enqueue_interrupted(producer, at_call):
@@ -187,7 +179,7 @@ def test_an_interrupt_while_a_worker_starts_leaves_one_worker(
                 raise KeyboardInterrupt
 
     monkeypatch.setattr(threading.Thread, "start", interrupt_first)
-    broker = serve(at_level(6, hold))
+    broker = serve(with_routes(hold))
     with Client(broker.url, request_timeout=600) as client:
         producer = Producer(client, "t")
         with pytest.raises(KeyboardInterrupt):
@@ -201,7 +193,7 @@ def test_an_interrupt_while_a_worker_starts_leaves_one_worker(
 
 
 def test_a_lane_survives_an_exit_in_on_result(serve: Serve, overdue: threading.Event) -> None:
-    with Client(serve(at_level(6, acknowledge)).url) as client:
+    with Client(serve(with_routes(acknowledge)).url) as client:
         producer = Producer(client, "t")
         producer.enqueue("a", on_result=lambda _: sys.exit())
         producer.close(cancel=overdue)
@@ -213,13 +205,13 @@ def test_a_failed_flush_does_not_replace_an_interrupt(serve: Serve, caplog: pyte
             producer.enqueue("a")
             raise KeyboardInterrupt
 
-    with Client(serve(at_level(6, lambda _: ProduceResponse())).url) as client, pytest.raises(KeyboardInterrupt):
+    with Client(serve(with_routes(lambda _: ProduceResponse())).url) as client, pytest.raises(KeyboardInterrupt):
         run(client)
     assert "could not write all records to topic t" in caplog.text
 
 
 def test_every_flush_fails_until_the_failure_is_cleared(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
-    broker = serve(at_level(6, lambda _: Refusal("not_found")))
+    broker = serve(with_routes(lambda _: Refusal("not_found")))
     with Client(broker.url) as client, Producer(client, "t") as producer:
         with pytest.raises(MalachiError):
             producer.send("observed")
@@ -228,7 +220,7 @@ def test_every_flush_fails_until_the_failure_is_cleared(serve: Serve, caplog: py
             producer.enqueue("lost")
             with pytest.raises(MalachiError, match="not_found"):
                 producer.flush()
-        broker.handle = at_level(6, acknowledge)
+        broker.handle = with_routes(acknowledge)
         producer.send("later")
         with pytest.raises(MalachiError, match="not_found"):
             producer.flush()
@@ -242,7 +234,7 @@ def test_a_long_retry_is_logged_once(
 ) -> None:
     monkeypatch.setattr(_connection, "_QUIET_RETRY_SECONDS", 0)
     refusals = [Refusal("unavailable")] * 2
-    broker = serve(at_level(6, lambda call: refusals.pop() if refusals else acknowledge(call)))
+    broker = serve(with_routes(lambda call: refusals.pop() if refusals else acknowledge(call)))
     with Client(broker.url) as client, Producer(client, "t") as producer:
         producer.send("a")
     assert [(r.levelno, r.message[:33]) for r in caplog.records] == [
@@ -251,7 +243,7 @@ def test_a_long_retry_is_logged_once(
 
 
 def test_requests_are_compressed_only_if_they_shrink(serve: Serve) -> None:
-    broker = serve(at_level(6, acknowledge))
+    broker = serve(with_routes(acknowledge))
     events = "".join(json.dumps({"user": n, "action": "view", "page": f"/items/{n}"}) for n in range(1000))
     with Client(broker.url) as client:
         for value, compress in (events.encode(), True), (events.encode(), False), (os.urandom(50_000), True):
@@ -264,7 +256,7 @@ def test_requests_are_compressed_only_if_they_shrink(serve: Serve) -> None:
 
 
 def test_an_idle_producer_has_no_thread(serve: Serve) -> None:
-    with Client(serve(at_level(6, acknowledge)).url) as client:
+    with Client(serve(with_routes(acknowledge)).url) as client:
         producer = Producer(client, "t")
         producer.send("a")
         for thread in threading.enumerate():

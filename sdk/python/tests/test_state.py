@@ -2,17 +2,17 @@ import os
 import time
 
 import pytest
-from fake import Call, Refusal, Serve
+from fake import Call, Refusal, Serve, with_level
 
 from malachi import Client, ConditionFailedError, MalachiError, NewRecord, Producer, Reason
 from malachi.v1.common_pb import ErrorDetail
 from malachi.v1.conditional_pb import ProduceIfRequest, ProduceIfResponse
-from malachi.v1.produce_pb import GetRoutesResponse, ProduceResponse, ProduceResult
+from malachi.v1.produce_pb import GetRoutesResponse
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_producer_is_reused_but_not_by_a_child_process(serve: Serve) -> None:
-    broker = serve(lambda _: ProduceIfResponse(ids=["a"]))
+    broker = serve(with_level(lambda _: ProduceIfResponse(ids=["a"])))
     with Client(broker.url, discovery=False) as client:
         client.produce_if("t", "k", "v", last_id=None)
         if (pid := os.fork()) == 0:
@@ -38,28 +38,22 @@ def test_only_a_timely_refusal_settles_an_unknown_outcome(
         monkeypatch.setattr(time, "time", lambda: later)
         return next(replies)
 
-    with Client(serve(handle).url, discovery=False) as client, pytest.raises(MalachiError) as caught:
+    with Client(serve(with_level(handle)).url, discovery=False) as client, pytest.raises(MalachiError) as caught:
         client.produce_if("t", "k", "v", last_id="a")
     assert (isinstance(caught.value, ConditionFailedError), caught.value.outcome_unknown) == (not late, late)
 
 
-def test_a_tombstone_is_sent_only_from_level_11(serve: Serve) -> None:
-    routes, stored = GetRoutesResponse(level=10), ProduceResponse(results=[ProduceResult(record_count=1)])
-    broker = serve(lambda call: stored if call.method == "Produce" else routes)
-    with Client(broker.url) as client, Producer(client, "t") as producer:
-        with pytest.raises(MalachiError, match="feature level 11"):
-            producer.send(key="k", tombstone=True)
-        routes.level = 11
-        with pytest.raises(MalachiError, match="feature level 16"):
-            producer.send(tombstone=True)
-        with pytest.raises(MalachiError, match="cannot have a value"):
-            producer.send("v", key="k", tombstone=True)
-        producer.send(key="k", tombstone=True)
-    assert [call.method for call in broker.calls].count("Produce") == 1
+def test_a_tombstone_cannot_have_a_value(serve: Serve) -> None:
+    with (
+        Client(serve(lambda _: None).url) as client,
+        Producer(client, "t") as producer,
+        pytest.raises(MalachiError, match="cannot have a value"),
+    ):
+        producer.send("v", key="k", tombstone=True)
 
 
 def test_only_a_tombstone_may_omit_the_value(serve: Serve) -> None:
-    broker = serve(lambda _: GetRoutesResponse(level=11))
+    broker = serve(lambda _: GetRoutesResponse(level=23))
     with Client(broker.url) as client, Producer(client, "t") as producer:
         with pytest.raises(TypeError, match="tombstone=True"):
             producer.send(key="k")

@@ -21,7 +21,7 @@ import pytest
 from fake import Call, FakeBroker, Serve
 from protobuf.wkt import Empty
 
-from malachi import Client, Consumer, MalachiError, _http, _proxy, _stream, _trust
+from malachi import Client, MalachiError, _http, _proxy, _stream, _trust
 from malachi._proxy import find_proxy
 from malachi._runtime import THREADS, Expired, Tasks, run
 from malachi._stream import Limit, Stream, connect
@@ -96,7 +96,7 @@ EMPTY = OK + b"content-length: 0\r\n\r\n"
 
 def test_a_write_that_is_lost_on_a_reused_connection_has_an_unknown_outcome() -> None:
     with responding([EMPTY], []) as (url, requests), Client(url) as client:
-        Consumer(client, "t").ready()
+        client.admin.list_topics(ListTopicsRequest())
         with pytest.raises(MalachiError, match="outcome unknown"):
             client.admin.create_topic(CreateTopicRequest())
     assert [b"user-agent: " in request for request in requests] == [True, True]

@@ -25,7 +25,7 @@ def test_a_new_batch_takes_the_suggested_sequence_and_a_resend_keeps_its_own(ser
 
     def handle(call: Call) -> GetRoutesResponse | ProduceResponse:
         if call.method != "Produce":
-            return GetRoutesResponse(level=6)
+            return GetRoutesResponse(level=23)
         sequences.append(ProduceRequest.from_binary(call.body).sequence)
         result = ProduceResult(record_count=1, next_sequence=sequences[-1] + 3, error=next(errors, None))
         return ProduceResponse(results=[result])

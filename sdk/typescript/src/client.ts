@@ -46,7 +46,8 @@ export class Client extends BaseClient {
   /**
    * Returns a client for a service, such as `AdminService`. Its calls carry the credential, fail
    * over, and throw `MalachiError`. A call with side effects is not retried after an unknown
-   * outcome, and a stream is not resumed once it has begun. End a stream with its `signal`.
+   * outcome, and a stream is not resumed once it has begun. End a stream with its `signal`. Unlike
+   * the other calls, these do not check that the cluster is new enough.
    */
   service<T extends DescService>(service: T): ServiceClient<T> {
     if ((service as Partial<DescService> | undefined)?.kind !== "service") {
@@ -64,7 +65,8 @@ function failoverTransport(connection: Connection): Transport {
       checkOptions({ signal });
       const atMostOnce = method.idempotency === MethodOptions_IdempotencyLevel.IDEMPOTENCY_UNKNOWN;
       const limits = { attemptMs: timeoutMs, retryMs: timeoutMs };
-      return connection.unary(method, request, { signal, atMostOnce, headers: new Headers(headers), ...limits });
+      const options = { signal, atMostOnce, headers: new Headers(headers), topic: "", ...limits };
+      return connection.unary(method, request, options);
     },
 
     async stream(method, signal, timeoutMs, headers, requests) {

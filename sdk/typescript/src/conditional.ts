@@ -4,10 +4,9 @@ import { checkName, checkOptions } from "./arguments.js";
 import type { Client } from "./client.js";
 import { type Connection, connectionOf } from "./connection.js";
 import { RecordEncoder, type RecordInput, type TombstoneInput, withRecords } from "./encoder.js";
-import { invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
+import { invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { ConditionalService, ProduceIfRequestSchema } from "./gen/malachi/v1/conditional_pb.js";
-import { ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { newProducerId, notify } from "./producer.js";
 import type { Abortable } from "./wait.js";
 
@@ -87,7 +86,6 @@ async function send(
   records: readonly Uint8Array[],
   { lastId, signal }: ProduceIfOptions,
 ): Promise<string[]> {
-  if (connection.needsDiscovery) await connection.unary(ProduceService.method.getRoutes, { topic }, { signal });
   const idle = idleProducers.get(connection) ?? [];
   idleProducers.set(connection, idle);
   const stamp = idle.pop() ?? { producer: newProducerId(), sequence: 0n };
@@ -109,7 +107,6 @@ async function send(
 
 /** Only a timely refusal proves that an attempt with an unknown outcome was not stored. */
 function explain(error: MalachiError, unknown: boolean, tookMs: number): MalachiError {
-  if (error.code === Code.Unimplemented) return needsLevel(stateLevel, "conditional appends").withOutcome(unknown);
   if (error.reason !== Reason.CONDITION_FAILED) return error.withOutcome(unknown);
   if (!unknown || tookMs <= deduplicationWindowMs) return new ConditionFailedError(error.message, error.metadata);
   const message = "the retry came too late to tell whether the records were stored: read the key";

@@ -10,7 +10,7 @@ import { canceled, checkProxyResponse, checkRange, fromTransport, invalid, Malac
 import { AccessService } from "./gen/malachi/v1/access_pb.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { GetCursorResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
-import { GetRoutesResponseSchema } from "./gen/malachi/v1/produce_pb.js";
+import { GetRoutesResponseSchema, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import type { Logger } from "./log.js";
 import type { Tracer } from "./tracer.js";
 import { type Abortable, abortable, backoffMs, follow, sleep, throwIfAborted } from "./wait.js";
@@ -20,6 +20,8 @@ const zoneHeader = "Malachi-Zone";
 const discoverHeader = "Malachi-Discover";
 const serversHeader = "Malachi-Servers";
 const zoneServerHeader = "Malachi-Zone-Server";
+/** The lowest feature level of a cluster that this package supports. */
+const floorLevel = 23;
 /** Retries are logged once they have lasted this long, and then at most once per interval. */
 const retryWarning = { afterMs: 5000, intervalMs: 30_000 };
 
@@ -59,6 +61,8 @@ export interface Affinity {
 
 export interface CallOptions extends Abortable {
   affinity?: Affinity;
+  /** The topic with which to check the cluster's level, or empty for no check. By default, the request's. */
+  topic?: string | undefined;
   /** Limit for one attempt. */
   attemptMs?: number | undefined;
   /** Limit for all attempts. 0 allows a single one. */
@@ -84,14 +88,16 @@ export class Connection {
   readonly logger: Logger;
   readonly tracer: Tracer | undefined;
   readonly inBrowser = "document" in globalThis || "WorkerGlobalScope" in globalThis;
-  /** Discovery is on, but no response has listed the brokers yet. */
-  needsDiscovery: boolean;
   readonly #connect: (baseUrl: string, compressor?: Compressor) => Transport;
   readonly #brokers: Brokers;
   readonly #credential: CredentialCache | undefined;
   readonly #discovery: boolean;
   /** The first cluster ID seen. It goes with every call, and other clusters refuse those. */
   #cluster: string | null = null;
+  /** Discovery is on, but no response has listed the brokers yet. */
+  #needsDiscovery: boolean;
+  /** The cluster's level is high enough, which is final, or a proxy hides it. */
+  #isLevelChecked = false;
   #warnAt = 0;
   readonly #brokerWarnings = new Set<string>();
 
@@ -123,7 +129,7 @@ export class Connection {
     if (typeof this.zone !== "string" || /[^ -~]/.test(this.zone)) {
       throw invalid("zone is not printable ASCII: use a name such as us-east-1a");
     }
-    this.needsDiscovery = this.#discovery = options.discovery ?? !this.inBrowser;
+    this.#needsDiscovery = this.#discovery = options.discovery ?? !this.inBrowser;
     this.#credential = credential === undefined ? undefined : new CredentialCache(credential, this.requestTimeoutMs);
     this.#brokers = new Brokers(
       options.servers,
@@ -138,7 +144,8 @@ export class Connection {
     request: MessageInitShape<I>,
     options: CallOptions,
   ): Promise<UnaryResponse<I, O>> {
-    const { compressor } = options;
+    const { compressor, topic = (request as { topic?: string }).topic } = options;
+    if (method.name !== ProduceService.method.getRoutes.name) await this.checkLevel(topic, options);
     const response = await this.retry(options, ({ url, transport }, headers, timeoutMs) => {
       // Connect would add an event listener to a shared signal for each call.
       const [{ signal }, unlisten] = follow(options.signal);
@@ -146,14 +153,35 @@ export class Connection {
       return sender.unary(method, signal, timeoutMs, headers, request).finally(unlisten);
     });
     const message: unknown = response.message;
+    if (isMessage(message, GetRoutesResponseSchema) && message.level >= floorLevel) this.#isLevelChecked = true;
     if (
       this.#discovery &&
       (isMessage(message, GetRoutesResponseSchema) || isMessage(message, GetCursorResponseSchema))
     ) {
       this.#brokers.discover(message.servers);
-      this.needsDiscovery = false;
+      this.#needsDiscovery = false;
     }
     return response;
+  }
+
+  /**
+   * Throws if the cluster is too old, because its brokers would ignore the fields that they do not
+   * know, such as a tombstone or a filter. Whoever may use a topic may get its routes, which have the
+   * level. Once the check has passed, it makes no call.
+   */
+  async checkLevel(topic: string | undefined, { signal, retryMs }: CallOptions): Promise<void> {
+    if (this.#isLevelChecked || !topic) return;
+    const routes = await this.unary(ProduceService.method.getRoutes, { topic }, { signal, retryMs }).catch(
+      (error: unknown) => {
+        if (!(error instanceof MalachiError) || error.temporary || error.code === Code.Canceled) throw error;
+        // A broker's refusal has a reason, and the caller's own call gets a more precise one.
+        this.#isLevelChecked ||= error.reason === Reason.REASON_UNSPECIFIED;
+      },
+    );
+    if (!routes || routes.message.level >= floorLevel) return;
+    const advice = `upgrade all brokers to 0.8.0 or later, and run malachi cluster level ${floorLevel}`;
+    const message = `the cluster is too old for this client, which needs feature level ${floorLevel}: ${advice}`;
+    throw new MalachiError(Code.FailedPrecondition, message, { reason: Reason.CONFLICT });
   }
 
   /** Calls `send` until it succeeds, fails permanently, or runs out of time. */
@@ -239,15 +267,14 @@ export class Connection {
       const headers = new Headers(options.headers);
       if (this.#cluster) headers.set(clusterHeader, this.#cluster);
       if (this.zone) headers.set(zoneHeader, this.zone);
-      // Brokers before 0.7.0 list the others only with routes and cursors.
-      if (this.needsDiscovery) headers.set(discoverHeader, "1");
+      if (this.#needsDiscovery) headers.set(discoverHeader, "1");
       if (token) headers.set("Authorization", `Bearer ${token}`);
       const response = await send(broker, headers, attemptMs);
       this.#cluster ??= response.header.get(clusterHeader);
-      const servers = this.needsDiscovery && response.header.get(serversHeader);
+      const servers = this.#needsDiscovery && response.header.get(serversHeader);
       if (servers) {
         this.#brokers.discover(servers.split(" "));
-        this.needsDiscovery = false;
+        this.#needsDiscovery = false;
       }
       const local = response.header.get(zoneServerHeader);
       if (local) {
@@ -284,7 +311,7 @@ export class Connection {
       (thrown: unknown) => {
         const error = fromTransport(thrown, broker.url);
         if (error.temporary) throw error.withOutcome(false);
-        return ConnectError.from(thrown).metadata; // older brokers have no WhoAmI
+        return ConnectError.from(thrown).metadata; // a refusal names the cluster too
       },
     );
     const cluster = headers.get(clusterHeader);

@@ -5,11 +5,12 @@ import { checkName, toMilliseconds } from "./arguments.js";
 import { type Affinity, type BaseClient, type CallOptions, type Connection, connectionOf } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
-import { type Filter, Matcher } from "./filter.js";
+import { encodeFilter, type Filter } from "./filter.js";
 import { Encoding } from "./gen/malachi/v1/common_pb.js";
 import {
   type FetchResponse,
   FetchService,
+  type Filter as FilterMessage,
   type StartPosition,
   StartPositionSchema,
 } from "./gen/malachi/v1/fetch_pb.js";
@@ -49,19 +50,20 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   readonly #topic: string;
   readonly #options: ConsumerOptions;
   readonly #start: StartPosition;
-  readonly #matcher: Matcher | undefined;
+  readonly #filter: FilterMessage | undefined;
   readonly #fetchMethod = withEncodedRecords(FetchService.method.fetch);
   readonly #affinity: Affinity = {};
   readonly #hintSeed = Math.floor(Math.random() * 2 ** 32);
   #cursor: string;
   #ready: Promise<void> | undefined;
+  #hasWarnedOfUndecoded = false;
 
   constructor(client: BaseClient, topic: string, options: ConsumerOptions = {}) {
     this.#connection = connectionOf(client);
     this.#topic = checkName("topic", topic);
     this.#options = checkPageOptions(options);
     this.#start = startPosition(options.from);
-    this.#matcher = options.filter === undefined ? undefined : new Matcher(options.filter);
+    this.#filter = options.filter === undefined ? undefined : encodeFilter(options.filter);
     this.#cursor = checkName("cursor", options.cursor ?? "");
   }
 
@@ -111,10 +113,10 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
           ahead = this.#request(page.cursor, end, { signal: fetching.signal, retryMs: 0 }).catch(() => undefined);
         await nextTurn(); // sends that request, even if the loop's body never waits for I/O
         throwIfAborted(signal);
-        const { logger } = this.#connection;
-        const records = this.#matcher?.openPage(page, this.#options, logger) ?? openPage(page, this.#options, logger);
+        this.#warnOfUndecoded(page);
+        const records = openPage(page, this.#options, this.#connection.logger);
         // If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
-        if (records.length > 0 || (this.#matcher && page.cursor !== this.#cursor))
+        if (records.length > 0 || (this.#filter && page.cursor !== this.#cursor))
           yield { records, cursor: page.cursor };
         throwIfAborted(signal); // the abort may have interrupted the loop's body
         this.#cursor = page.cursor;
@@ -124,6 +126,12 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
       unlisten();
       fetching.abort();
     }
+  }
+
+  #warnOfUndecoded({ decoding }: FetchResponse): void {
+    if (!decoding?.failed || !this.#filter?.contains || this.#hasWarnedOfUndecoded) return;
+    this.#hasWarnedOfUndecoded = true;
+    this.#connection.logger.warn(`the search can miss records that cannot be decoded: ${decoding.reason}`);
   }
 
   async #resolve(position: { cursor: string } | { start: StartPosition }): Promise<string> {
@@ -150,7 +158,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   async #request(cursor: string, end: string, options: CallOptions): Promise<FetchResponse> {
     const { maxRecords = 0, maxBytes = 0, failOnGap = false, decode = false } = this.#options;
     const waitMs = end ? 0 : pollWaitMs;
-    const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "", filter: this.#matcher?.message };
+    const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "", filter: this.#filter };
     const fields = { maxRecords, maxBytes, failOnGap, decode, waitMs, encoding: Encoding.DATA };
     const request = { ...position, ...fields, hintSeed: this.#hintSeed };
     const attemptMs = this.#connection.requestTimeoutMs + waitMs;

@@ -4,7 +4,7 @@ import { timestampFromMs, TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
 import { describeType, toMilliseconds } from "./arguments.js";
 import { findExactTime } from "./decoder.js";
-import { checkRange, invalid, MalachiError, placeLevel, stateLevel } from "./errors.js";
+import { checkRange, invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
 import type { Tracer } from "./tracer.js";
@@ -19,14 +19,14 @@ export interface ProducerRecord {
   /** The producer's timestamp. The default is the time of arrival at the broker. */
   time?: Date;
   /**
-   * Marks the key as deleted. The value must be empty. It needs feature level 11. Without a key, it
-   * is a null value that deletes nothing, and needs level 16.
+   * Marks the key as deleted. The value must be empty. Without a key, it is a null value that
+   * deletes nothing.
    */
   tombstone?: boolean | undefined;
   /**
    * The Kafka partition to write to, instead of the one that the topic's partitioner chooses. A
    * tombstone then deletes its key only there. Records that name the same partition keep their
-   * order, but have none relative to those that name no partition. It needs feature level 16.
+   * order, but have none relative to those that name no partition.
    */
   toPartition?: number | undefined;
 }
@@ -71,8 +71,6 @@ interface Encoded {
   /** A `Record` message with its length prefix. */
   encoded: Uint8Array;
   key: Uint8Array | undefined;
-  /** The feature level that the record needs, or 0. */
-  level: number;
   /** Set if the record exceeds a default limit, so that its topic must allow it. */
   large: Large | undefined;
   endSpan?: (error: unknown) => void;
@@ -182,8 +180,7 @@ export class RecordEncoder {
     if (time) this.#writeBytes(field.time, time);
     if (tombstone) this.#writeNumber(field.tombstone, 1);
     if (partition !== undefined) this.#writeNumber(field.toPartition, partition);
-    const level = partition !== undefined || (tombstone && !key) ? placeLevel : tombstone ? stateLevel : 0;
-    return { encoded: this.#slab.subarray(start, this.#at), key, level, large };
+    return { encoded: this.#slab.subarray(start, this.#at), key, large };
   }
 
   #toBytes(name: string, data: unknown, limit: number): Uint8Array {
@@ -296,7 +293,7 @@ function encodeTime(time: Date | number): Uint8Array {
   throw invalid(`the record's time is ${String(time)}: use a Date from 1678 to 2261`);
 }
 
-/** Returns why a topic refuses a large record. Brokers before 0.6.0 report a limit of 0. */
+/** Returns why a topic refuses a large record. A limit of 0 means that it is not known yet. */
 export function findRefusal({ content, excess }: Large, topicLimit: number): MalachiError | undefined {
   const tooLong = describeExcess("content", content, topicLimit || defaults.content, "bytes");
   const cause = tooLong ?? (topicLimit > defaults.content ? undefined : excess);

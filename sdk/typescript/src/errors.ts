@@ -92,18 +92,6 @@ export function invalid(message: string): MalachiError {
   return new MalachiError(Code.InvalidArgument, message, { reason: Reason.INVALID_ARGUMENT });
 }
 
-/** The feature level of tombstones and conditional appends. */
-export const stateLevel = 11;
-/** The feature level of named partitions, and of tombstones without a key. */
-export const placeLevel = 16;
-export const transactionLevel = 19;
-
-export function needsLevel(level: number, feature: string): MalachiError {
-  const advice = `upgrade the brokers, and run malachi cluster level ${level}`;
-  const message = `${feature} need feature level ${level}: ${advice}`;
-  return new MalachiError(Code.FailedPrecondition, message, { reason: Reason.CONFLICT });
-}
-
 /** Returns an option's value, or throws if it is not an integer from `min` to `max`. */
 export function checkRange(name: string, value: number, min: number, max: number): number {
   if (value >= min && value <= max && Math.floor(value) === value) return value;

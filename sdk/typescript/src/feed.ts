@@ -2,10 +2,11 @@ import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkName, checkOptions } from "./arguments.js";
 import type { Connection } from "./connection.js";
 import { type Page, startPosition } from "./consumer.js";
-import { checkRange, invalid, MalachiError, needsLevel } from "./errors.js";
+import { checkRange, invalid, MalachiError } from "./errors.js";
 import { FeedState, type Interruption, type Search } from "./feedstate.js";
-import { copyBytes, Matcher } from "./filter.js";
+import { copyBytes, encodeFilter } from "./filter.js";
 import { Encoding, type Gap, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
+import type { Filter as FilterMessage } from "./gen/malachi/v1/fetch_pb.js";
 import { maxCount, readLast } from "./lookup.js";
 import { Older, type OlderPage } from "./older.js";
 import { openPage, type PageOptions } from "./records.js";
@@ -16,7 +17,6 @@ import { type Abortable, sleep, throwIfAborted } from "./wait.js";
 /** The interval at which a broker sends heartbeats by default. */
 const heartbeatMs = 10_000;
 const maxKeys = 64;
-const keysLevel = 23;
 /** Spreads the feeds whose cursors are refused together. */
 const restartDelayMs = 1000;
 const cursorRefusals = [Reason.INVALID_CURSOR, Reason.UNKNOWN_RANGE, Reason.BEYOND_END];
@@ -26,7 +26,7 @@ export type FeedStatus = "connected" | "reconnecting";
 export interface FeedOptions extends Pick<PageOptions, "decode">, Abortable {
   /** Follow the records with this key. Set one of this, `keys` and `keyPrefix`. */
   key?: Uint8Array | string | undefined;
-  /** Follow up to 64 different keys on one stream. It needs feature level 23. */
+  /** Follow up to 64 different keys on one stream. */
   keys?: readonly (Uint8Array | string)[] | undefined;
   /** Follow the records whose key starts with this prefix. */
   keyPrefix?: Uint8Array | string | undefined;
@@ -58,9 +58,9 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
   readonly #topic: string;
   readonly #options: FeedOptions;
   /** One for each key, or for the prefix. */
-  readonly #matchers: Matcher[];
+  readonly #filters: FilterMessage[];
   #state!: FeedState<ConsumerRecord, Gap>;
-  /** By the index of a matcher, once its records have begun. */
+  /** By the index of a filter, once its records have begun. */
   readonly #older = new Map<number, Older>();
   #stream: ReturnType<typeof subscribe> | undefined;
   #isReading = false;
@@ -82,8 +82,8 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     this.#connection = connection;
     this.#topic = checkName("topic", topic);
     this.#options = { ...options };
-    this.#matchers = options.keys?.map((each) => new Matcher({ key: copyBytes("keys", each) })) ?? [
-      new Matcher({ key, keyPrefix }),
+    this.#filters = options.keys?.map((each) => encodeFilter({ key: copyBytes("keys", each) })) ?? [
+      encodeFilter({ key, keyPrefix }),
     ];
     this.#begin(checkName("cursor", cursor ?? ""));
   }
@@ -136,10 +136,10 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
   }
 
   #findKey(key: Uint8Array | string | undefined): number {
-    if (key === undefined && this.#matchers.length === 1) return 0;
+    if (key === undefined && this.#filters.length === 1) return 0;
     const wanted = key === undefined ? key : copyBytes("key", key).join();
-    const index = this.#matchers.findIndex(({ message }) => {
-      const form = message.key?.form;
+    const index = this.#filters.findIndex((filter) => {
+      const form = filter.key?.form;
       return form?.case === "data" && form.value.join() === wanted;
     });
     if (index < 0) throw invalid("older needs one of the feed's keys: pass it as the second argument");
@@ -209,7 +209,7 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     const { keys, last, decode = false } = this.#options;
     const start = startPosition(last === 0 ? "latest" : "earliest");
     if (!keys) return { ...this.#select(0), ...(cursor ? { cursor } : { start }) };
-    const payloads = this.#matchers.flatMap(({ message }) => message.key ?? []);
+    const payloads = this.#filters.flatMap(({ key }) => key ?? []);
     const request = { topic: this.#topic, keys: payloads, cursor, decode, encoding: Encoding.DATA };
     return last ? { ...request, last } : { ...request, start };
   }
@@ -222,13 +222,12 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     }
     if (!this.#options.keys && !this.#older.has(0)) this.#older.set(0, new Older(page.cursor, opened.records));
     // A key that is added later does not hold up those that continue.
-    this.#state.accept(opened, this.cursor === "" && this.#older.size < this.#matchers.length);
+    this.#state.accept(opened, this.cursor === "" && this.#older.size < this.#filters.length);
   }
 
   /** Waits until the next attempt is due, or throws the error if it is final. */
   async #recover(error: unknown, wasOpen: boolean): Promise<void> {
     if (!(error instanceof MalachiError)) throw error;
-    if (this.#options.keys && error.code === Code.Unimplemented) throw needsLevel(keysLevel, "feeds of several keys");
     let cause: Interruption = error.code === Code.DeadlineExceeded ? "silence" : "error";
     // The next call gets a new token. If that call is refused too, the error is final.
     if (wasOpen && error.code === Code.Unauthenticated) cause = "expiry";
@@ -240,10 +239,10 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
     await sleep(error.retryDelayMs + this.#state.interrupt(cause, Math.random()), this.#options.signal);
   }
 
-  /** Returns the fields of a request for one matcher. */
+  /** Returns the fields of a request for one filter. */
   #select(index: number) {
     const { keyPrefix, decode = false } = this.#options;
-    const filter = this.#matchers[index]?.message ?? {};
+    const filter = this.#filters[index] ?? {};
     return { topic: this.#topic, filter, decode, encoding: Encoding.DATA, keyCursor: keyPrefix === undefined };
   }
 
@@ -253,11 +252,7 @@ export class Feed implements AsyncIterable<ConsumerRecord> {
 
   #open(page: EncodedPage) {
     const gaps: Gap[] = [];
-    const options = { decode: this.#options.decode ?? false, onGap: (gap: Gap) => gaps.push(gap) };
-    const { logger } = this.#connection;
-    // A broker that can follow several keys applies every filter.
-    const matcher = this.#options.keys ? undefined : this.#matchers[0];
-    const records = matcher?.openPage(page, options, logger) ?? openPage(page, options, logger);
+    const records = openPage(page, { onGap: (gap) => gaps.push(gap) }, this.#connection.logger);
     return { records, gaps, cursor: page.cursor };
   }
 

@@ -440,7 +440,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
-  /** `stop` interrupts a call, but not those that it takes to finish a page without spans. */
+  /** `stop` interrupts a call, but not those that the current delivery makes afterwards. */
   #callSignal(loop: Loop): AbortSignal | undefined {
     return this.#stopping ? this.#options.signal : loop.interrupt.signal;
   }

@@ -127,7 +127,7 @@ export class Lane<T, F extends Fault> {
     batch.deadline = now + timeoutMs;
   }
 
-  /** Returns the next step, once the last has finished. `pipelines` needs feature level 21. */
+  /** Returns the next step, once the last has finished. */
   next(now: number, pipelines = false): Step<T> {
     const [batch] = this.#batches;
     if (!batch) return { kind: "idle" };
@@ -176,16 +176,8 @@ export class Lane<T, F extends Fault> {
     }
   }
 
-  /**
-   * Takes the fault of each item of the last request, and returns the outcomes that are now final.
-   * `idempotent` says whether the broker deduplicates that request; once true, it must stay true.
-   */
-  finish(
-    faults: readonly (F | undefined)[],
-    idempotent: boolean,
-    now: number,
-    evidence: Evidence = {},
-  ): Outcome<T, F>[] {
+  /** Takes the fault of each item of the last request, and returns the outcomes that are now final. */
+  finish(faults: readonly (F | undefined)[], now: number, evidence: Evidence = {}): Outcome<T, F>[] {
     const [batch] = this.#batches;
     if (!batch) return [];
     const { after } = batch;
@@ -216,18 +208,12 @@ export class Lane<T, F extends Fault> {
     });
     const dropped = evidence.invalid && now < batch.deadline ? this.#dropInvalid(batch, evidence.invalid) : [];
     if (dropped.length > 0) return dropped;
-    const mayResend = (entry: Entry<T, F>): boolean =>
-      entry.fault?.temporary === true && (idempotent || !entry.unknown);
     batch.resendAt = Math.min(now + Math.max(delay, this.#config.backoffMs(batch.attempts)), batch.deadline);
-    if (!batch.entries.some(mayResend) || batch.deadline <= now) {
+    if (!batch.entries.some((entry) => entry.fault?.temporary) || batch.deadline <= now) {
       this.#batches.shift();
       return batch.entries;
     }
-    // The broker recognizes a resend only if it is unchanged.
-    if (idempotent) return [];
-    const final = batch.entries.filter((entry) => !mayResend(entry));
-    batch.entries = batch.entries.filter(mayResend);
-    return final;
+    return []; // the broker recognizes a resend only if it is unchanged
   }
 
   /**

@@ -2,10 +2,10 @@ import { Code } from "@connectrpc/connect";
 import type { Connection } from "./connection.js";
 import { withEncodedRecords } from "./decoder.js";
 import { MalachiError } from "./errors.js";
-import { Matcher } from "./filter.js";
+import { encodeFilter } from "./filter.js";
 import { Encoding, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
 import { FetchService } from "./gen/malachi/v1/fetch_pb.js";
-import { checkPageOptions, type PageOptions } from "./records.js";
+import { checkPageOptions, openPage, type PageOptions } from "./records.js";
 import type { ConsumerRecord } from "./types.js";
 import type { Abortable } from "./wait.js";
 
@@ -23,10 +23,9 @@ export async function findLast(
   options: GetOptions,
 ): Promise<ConsumerRecord | undefined> {
   const { signal, failOnGap, decode = false } = checkPageOptions(options);
-  const matcher = new Matcher({ key });
-  if (connection.needsDiscovery) await connection.unary(FetchService.method.getCursor, { topic }, { signal });
-  for (let before = "", count = 1; ;) {
-    const request = { topic, before, count, decode, filter: matcher.message, encoding: Encoding.DATA };
+  const filter = encodeFilter({ key });
+  for (let before = ""; ;) {
+    const request = { topic, before, count: 1, decode, filter, encoding: Encoding.DATA };
     const { message: page } = await connection.unary(readLast, request, { signal });
     const lost = page.gaps.find(({ kind }) => kind === Gap_Kind.LOST);
     if (lost && failOnGap) {
@@ -37,12 +36,11 @@ export async function findLast(
       const message = "the key's last record may have been trimmed: omit failOnGap to get an older one";
       throw new MalachiError(Code.DataLoss, message, { reason: Reason.DATA_TRIMMED });
     }
-    const record = matcher.openPage(page, options, connection.logger).at(-1);
+    const record = openPage(page, options, connection.logger).at(-1);
     if (record || !page.hasOlder) return record;
     if (page.startCursor === before) {
       throw new MalachiError(Code.Unavailable, "the lookup is incomplete, because the broker made no progress: retry");
     }
     before = page.startCursor;
-    count = page.scannedBytes === undefined ? maxCount : 1;
   }
 }

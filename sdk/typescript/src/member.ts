@@ -78,10 +78,8 @@ export interface Location {
 
 export interface Page<T> {
   readonly records: readonly T[];
-  /** Where runs of `records` start. Without them, only the whole page can be committed. */
+  /** Where runs of `records` start. Each range has only one slice. */
   readonly spans: readonly (Location & { readonly records: number })[];
-  /** Each range has only one slice in `spans`. */
-  readonly canInterleave?: boolean;
   readonly cursor: string;
   /** The generation of the assignment in the same response. */
   readonly generation: bigint;
@@ -129,7 +127,7 @@ function interleavePage<T>(page: Page<T>): Page<T> {
   const spans = page.spans.flatMap(({ slice, offset, records }) =>
     Array.from({ length: records }, (_, i) => ({ slice, offset: offset + BigInt(i), records: 1, index: index++ })),
   );
-  if (spans.length !== page.records.length) return page;
+  if (spans.length !== page.records.length) return page; // no record may be dropped
   const mixed = interleave(spans);
   return { ...page, spans: mixed, records: mixed.map((span) => page.records[span.index] as T) };
 }
@@ -180,8 +178,6 @@ export class Member<T> {
   /** The records of the current page. Marks do not keep them in memory. */
   #records: readonly T[] = [];
   #tasks: Scheduler<Mark>;
-  /** The broker can commit a part of a page. */
-  #hasSpans = true;
   /** The latest page was the last, but tasks may have been unfinished. */
   #tasksAreLast = false;
 
@@ -230,12 +226,6 @@ export class Member<T> {
     return this.#seenSerial > this.#flushed.serial;
   }
 
-  /** Whether the application is part of the way through a page that has no spans. */
-  get #indivisible(): boolean {
-    const { page, done } = this.#processed;
-    return this.#fetched !== "" && page.spans.length === 0 && done > 0 && done < page.length;
-  }
-
   /** Returns the next step. It must not be called during a delivery. */
   next(now: number): Step<T> {
     const { manual, canFlush, sessionMs, maxRecords } = this.#config;
@@ -247,7 +237,7 @@ export class Member<T> {
     if (taskStep) return taskStep;
     const hasTasks = this.#tasks.window.length > 0;
     this.#urgent ||= mustRelease && this.#tasks.limit > 1 && this.#unflushed && !hasTasks;
-    if (this.#stopping && (this.#lost || !this.#indivisible)) return { kind: "stop" };
+    if (this.#stopping) return { kind: "stop" };
     if (this.#lost) return { kind: "rejoin" };
     if (this.#atEnd && gathered === 0) return { kind: "stop" };
 
@@ -268,7 +258,7 @@ export class Member<T> {
       return { kind: "abandon" };
     }
     // Only undelivered records keep a revoked range here.
-    if (mustRelease && !this.#unflushed && !hasTasks && !this.#indivisible) this.rewind();
+    if (mustRelease && !this.#unflushed && !hasTasks) this.rewind();
     this.#urgent = false;
     if (hasTasks && (this.#tasksAreLast || mustDrain || this.#tasks.draining || !this.#tasks.hasRoom)) {
       return { kind: "awaitTasks", ms: this.#waitLimit(now) };
@@ -289,7 +279,7 @@ export class Member<T> {
 
   /** Applies the latest assignment to the tasks, and returns the step that they need first. */
   #planTasks(mustDrain: boolean): Step<T> | undefined {
-    this.#tasks.plan(this.#assignment, this.#hasSpans && (mustDrain || this.#stopping));
+    this.#tasks.plan(this.#assignment, mustDrain || this.#stopping);
     this.#advancePastTasks();
     if (this.#tasks.mustRewind) {
       this.markFlushed(this.#processed); // a concurrent member buffers no output
@@ -358,8 +348,7 @@ export class Member<T> {
     this.#atEnd = this.#tasksAreLast && this.#tasks.window.length === 0;
     this.#urgent ||= (page.splitPending && !this.#config.manual) || (!this.#inPage && this.#assignment.commitWanted);
     if (this.#inPage || page.cursor !== this.#fetched) {
-      const interleaves = this.#tasks.limit > 1 && page.canInterleave;
-      const { records, spans, cursor, generation } = interleaves ? interleavePage(page) : page;
+      const { records, spans, cursor, generation } = this.#tasks.limit > 1 ? interleavePage(page) : page;
       const outline = { length: records.length, spans, cursor, generation };
       this.#records = records;
       this.#taken = { start: positionOf(this.#taken), page: outline, done: 0, serial: ++this.#serial };
@@ -392,7 +381,6 @@ export class Member<T> {
   detach({ key, bytes, job }: Work): void {
     const end = this.yielded;
     const slice = this.locateDelivered()?.slice ?? keyspace;
-    this.#hasSpans = end.page.spans.length > 0;
     if (!this.#tasks.add({ key, bytes, job, slice, end }, end.page.generation)) {
       // Its range is released, so it is processed as soon as the earlier records are.
       const newest = this.#tasks.window.at(-1);
@@ -467,7 +455,7 @@ export class Member<T> {
     this.#blockingSince = Infinity;
   }
 
-  /** Returns where the last delivered record is stored, if the broker has said so. */
+  /** Returns where the last delivered record is stored, if there is one. */
   locateDelivered(): Location | undefined {
     let index = (this.#delivered?.done ?? 0) - 1;
     const { spans = [], length = 0 } = this.#delivered?.page ?? {};
@@ -504,7 +492,7 @@ export class Member<T> {
     this.#lost = true;
   }
 
-  /** Makes the member stop after the current delivery, or after a page that has no spans. */
+  /** Makes the member stop after the current delivery. */
   stop(): void {
     this.#stopping = true;
   }

@@ -76,13 +76,13 @@ export class Membership {
     if (response && server !== "") this.#connection.move(this.#affinity, server, this.#interrupt);
     return (options) => {
       if (!response) return false;
-      const { page, member, splitPending, canInterleave, assignment } = response;
+      const { page, member, splitPending, assignment } = response;
       const cursor = page?.cursor ?? request.cursor;
       const spans = (page?.spans ?? []).map((s) => ({ slice: nameSlice(s), offset: s.offset, records: s.records }));
       const records = page ? openPage(page, options, this.#connection.logger, this.#keepExactTimes) : [];
       const flags = { splitPending, hasGaps: !!page?.gaps.length, last: !!page?.atTail && !assignment?.coming };
       const generation = assignment?.generation ?? 0n;
-      const accepted = { records, spans, cursor, generation, canInterleave, ...flags };
+      const accepted = { records, spans, cursor, generation, ...flags };
       this.state.acceptPage(request, member, accepted, this.now());
       if (suggestsBacklog(records, fields)) this.#startAhead(fields);
       return cursor !== request.cursor;
@@ -211,10 +211,8 @@ function suggestsBacklog(records: ConsumerRecord[], { maxRecords, maxBytes }: Po
   return 2 * records.reduce((sum, { value }) => sum + value.length, 0) >= (maxBytes || 1 << 20);
 }
 
-function findSuspects({ interrupted, ranges }: Assignment): Map<string, number> {
-  const named = ranges.filter((range) => range.interrupted);
-  // Brokers before 0.7.0 do not say which range is interrupted.
-  const suspects = interrupted && named.length === 0 ? ranges : named;
+function findSuspects({ ranges }: Assignment): Map<string, number> {
+  const suspects = ranges.filter((range) => range.interrupted);
   return new Map(suspects.map((r) => [nameSlice(r), r.interruptTime ? timestampMs(r.interruptTime) : Infinity]));
 }
 

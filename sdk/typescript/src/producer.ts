@@ -12,17 +12,13 @@ import {
   type RecordInput,
   type TombstoneInput,
 } from "./encoder.js";
-import { canceled, checkRange, fromProduceError, invalid, MalachiError, needsLevel, stateLevel } from "./errors.js";
+import { canceled, checkRange, fromProduceError, invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { type Evidence, Lane, type Send } from "./lane.js";
 import { CountingLog } from "./log.js";
 import { type Abortable, abortable, backoffMs, nextTurn, onAbort, sleep, throwIfAborted } from "./wait.js";
 
-/** From this feature level, every broker deduplicates by producer and sequence. */
-const idempotentLevel = 6;
-/** From this one, every broker keeps the order of a lane's concurrent requests. */
-const pipelineLevel = 21;
 const routesMaxAgeMs = 60_000;
 const maxBatchRecords = 8192;
 /** Added to the size of each record, so that the buffer bounds the number of small ones too. */
@@ -53,8 +49,6 @@ interface Pending {
   readonly encoded: Uint8Array;
   /** What the record counts towards the batch and the buffer. */
   readonly bytes: number;
-  /** The feature level that the record needs, or 0. */
-  readonly level: number;
   /** Set for a large record, until the topic's limit is known to allow it. */
   unchecked: Large | undefined;
   readonly sender: Sender;
@@ -81,7 +75,7 @@ interface Sender {
 }
 
 /** The error of each record, whether a resend is safe, and what else the response has shown. */
-type Attempt = [faults: (MalachiError | undefined)[], idempotent: boolean, evidence: Evidence];
+type Attempt = [faults: (MalachiError | undefined)[], evidence: Evidence];
 
 /** Writes records to a topic in batches, in order per key, and without duplicates. */
 export class Producer {
@@ -103,8 +97,6 @@ export class Producer {
   readonly #flushes = new Set<{ failure: MalachiError | undefined }>();
   readonly #failureLog: CountingLog;
   readonly #compressor: Compressor | undefined;
-  /** -1 until it is known. */
-  #level = -1;
   /** The topic's size limit as last reported, or 0. */
   #recordLimit = 0;
   #routesExpireAt = 0;
@@ -231,11 +223,11 @@ export class Producer {
 
   #prepare(record: RecordInput | TombstoneInput, onResult: Pending["onResult"]): Pending {
     const { tracer } = this.#connection;
-    const { encoded, key, level, large, endSpan } = this.#encoder.encodeTraced(record, this.#topic, tracer);
+    const { encoded, key, large, endSpan } = this.#encoder.encodeTraced(record, this.#topic, tracer);
     const unchecked = large && findRefusal(large, this.#recordLimit) ? large : undefined;
     const bytes = encoded.length + recordOverhead;
     const sender = this.#pickSender(key, record.toPartition);
-    return { encoded, bytes, level, unchecked, sender, onResult, epoch: this.#epoch, endSpan };
+    return { encoded, bytes, unchecked, sender, onResult, epoch: this.#epoch, endSpan };
   }
 
   /** Lets a waiting large record continue, or throws. The limit may just have been raised. */
@@ -311,8 +303,8 @@ export class Producer {
           const attempt = (step.after ? sender.ahead.get(step.sequence) : undefined) ?? this.#attempt(sender, step);
           sender.ahead.delete(step.sequence);
           this.#sendAhead(sender, performance.now());
-          const [faults, idempotent, evidence] = await attempt;
-          const outcomes = lane.finish(faults, idempotent, performance.now(), evidence);
+          const [faults, evidence] = await attempt;
+          const outcomes = lane.finish(faults, performance.now(), evidence);
           for (const o of outcomes) this.#settle(o.item, o.fault, o.unknown);
           const retried = outcomes.length < step.items.length && faults.find((fault) => fault?.temporary);
           if (retried) this.#connection.reportRetry(`a batch for topic ${this.#topic}`, batch.start, retried);
@@ -321,12 +313,9 @@ export class Producer {
     }
   }
 
-  /**
-   * It never becomes false again. A browser has too few connections, and with a zone each response
-   * chooses the next sequence.
-   */
+  /** A browser has too few connections, and with a zone each response chooses the next sequence. */
   get #pipelines(): boolean {
-    return this.#level >= pipelineLevel && !this.#connection.inBrowser && !this.#connection.zone;
+    return !this.#connection.inBrowser && !this.#connection.zone;
   }
 
   #sendAhead(sender: Sender, now: number): void {
@@ -335,7 +324,7 @@ export class Producer {
 
   async #attempt(sender: Sender, step: Send<Pending>): Promise<Attempt> {
     const start = performance.now();
-    const [faults, idempotent, broker] = await this.#request(sender, step);
+    const [faults, broker] = await this.#request(sender, step);
     const evidence = {
       broker,
       conflict: step.items.every((_, i) => faults[i]?.reason === Reason.CONFLICT && !faults[i].outcomeUnknown),
@@ -343,26 +332,18 @@ export class Producer {
       slow: performance.now() - start > this.#connection.requestTimeoutMs / 10,
       invalid: listInvalid(faults),
     };
-    return [faults, idempotent, evidence];
+    return [faults, evidence];
   }
 
-  /** Sends a request once. Returns each record's error, whether a resend is safe, and the broker. */
+  /** Sends a request once. Returns each record's error, and the broker. */
   async #request(
     sender: Sender,
     { sequence, items, after, broker }: Send<Pending>,
-  ): Promise<[(MalachiError | undefined)[], boolean, (bigint | undefined)?]> {
-    let idempotent = false;
+  ): Promise<[(MalachiError | undefined)[], (bigint | undefined)?]> {
     try {
-      // An older broker would store a tombstone as an empty value, and ignore a partition.
-      const needed = items.reduce((most, item) => Math.max(most, item.level), 0);
-      const level = await this.#readLevel(needed);
-      if (level < needed) {
-        const feature = needed === stateLevel ? "a tombstone" : "a named partition or a tombstone without a key";
-        throw needsLevel(needed, `batches with ${feature}`);
-      }
-      idempotent = level >= idempotentLevel;
+      await this.#refreshRoutes();
       const { producer, skipped = 0 } = sender;
-      const stamp = idempotent && { producer, sequence: BigInt(sequence + skipped) };
+      const stamp = { producer, sequence: BigInt(sequence + skipped) };
       const order = after !== undefined && { afterSequence: BigInt(after && after + skipped), broker };
       const records = items.map((item) => item.encoded);
       const request = produceRequest({ topic: this.#topic, allowPartial: true, ...stamp, ...order }, records);
@@ -375,29 +356,23 @@ export class Producer {
       if (!errors.some(Boolean) && !this.#pipelines) {
         sender.skipped = Math.max(skipped, Number(message.results[0]?.nextSequence ?? 0) - sequence - 1);
       }
-      return [errors, idempotent, message.results[0]?.broker];
+      return [errors, message.results[0]?.broker];
     } catch (error) {
-      return [items.map(() => error as MalachiError), idempotent];
+      return [items.map(() => error as MalachiError)];
     }
   }
 
-  /** Returns the cluster's feature level, which never decreases, and discovers brokers. */
-  async #readLevel(needed: number): Promise<number> {
-    if (this.#level >= needed && performance.now() < this.#routesExpireAt) return this.#level;
+  /** Discovers new brokers and the topic's limit, if they may have changed. */
+  async #refreshRoutes(): Promise<void> {
+    if (performance.now() < this.#routesExpireAt) return;
     this.#routesExpireAt = performance.now() + routesMaxAgeMs;
+    const options = { signal: this.#abort.signal, retryMs: 0 };
     try {
-      const options = { signal: this.#abort.signal, retryMs: 0 };
-      const { message } = await this.#connection.unary(
-        ProduceService.method.getRoutes,
-        { topic: this.#topic },
-        options,
-      );
-      this.#level = Math.max(this.#level, message.level);
-      this.#recordLimit = message.recordMaxBytes;
-    } catch (error) {
-      if (this.#level < needed) throw error;
+      const routes = await this.#connection.unary(ProduceService.method.getRoutes, { topic: this.#topic }, options);
+      this.#recordLimit = routes.message.recordMaxBytes;
+    } catch {
+      // The write reports the failure, if it matters.
     }
-    return this.#level;
   }
 
   #settle(pending: Pending, fault: MalachiError | undefined, unknown: boolean): void {

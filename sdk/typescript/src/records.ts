@@ -1,7 +1,6 @@
-import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkOptions } from "./arguments.js";
-import { decodeRecords, hasRecords } from "./decoder.js";
-import { checkRange, invalid, MalachiError } from "./errors.js";
+import { decodeRecords } from "./decoder.js";
+import { checkRange, invalid } from "./errors.js";
 import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
 import type { Logger } from "./log.js";
 import type { ConsumerRecord, EncodedPage } from "./types.js";
@@ -44,13 +43,10 @@ export function text(bytes: Uint8Array | null | undefined): string {
 /** Reports the gaps of a page with encoded records, and returns its records. */
 export function openPage(
   page: EncodedPage,
-  { onGap, decode }: PageOptions,
+  { onGap }: PageOptions,
   logger: Logger,
   keepExactTimes = false,
 ): ConsumerRecord[] {
-  if (decode && !page.decoding && (hasRecords(page) || page.scannedBytes !== undefined)) {
-    throw new MalachiError(Code.Unimplemented, "the broker has ignored decode: upgrade it to 0.5.0 or later");
-  }
   for (const gap of page.gaps) {
     if (onGap) onGap(gap);
     else if (gap.kind === Gap_Kind.LOST) logger.warn(`skipping lost records in range ${gap.range}`);

@@ -34,9 +34,7 @@ export async function* subscribe(
   const [call, unlisten] = follow(signal);
   const release = noteStream();
   try {
-    if (connection.needsDiscovery) {
-      await connection.unary(FetchService.method.getCursor, { topic: request.topic ?? "" }, { signal, retryMs: 0 });
-    }
+    await connection.checkLevel(request.topic, { signal, retryMs: 0 });
     const stream = await connection.retry({ signal, retryMs: 0 }, async (broker, headers) => {
       const watch = <T>(promise: Promise<T>) => within(promise, timeoutMs(), `the next page from ${broker.url}`);
       const requests = replay([request]);

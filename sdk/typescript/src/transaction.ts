@@ -4,9 +4,8 @@ import { checkName, checkOptions, describeType } from "./arguments.js";
 import type { Client } from "./client.js";
 import { type Connection, connectionOf } from "./connection.js";
 import { RecordEncoder, type RecordInput, type TombstoneInput, withRecords } from "./encoder.js";
-import { invalid, MalachiError, needsLevel, transactionLevel } from "./errors.js";
+import { invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
-import { ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import {
   TopicWriteSchema,
   type TransactPositionSchema,
@@ -68,11 +67,11 @@ export class NamedProducer {
   static async open(client: Client, name: string, options: Abortable = {}): Promise<NamedProducer> {
     const connection = connectionOf(client);
     const { signal } = checkOptions(options);
-    const { message } = await connection
-      .unary(TransactionService.method.getTransaction, { id: checkName("name", name) }, { signal })
-      .catch((error: unknown) => {
-        throw explain(error as MalachiError);
-      });
+    const { message } = await connection.unary(
+      TransactionService.method.getTransaction,
+      { id: checkName("name", name) },
+      { signal },
+    );
     return new NamedProducer(connection, { producer: name, sequence: message.transaction?.sequence ?? 0n });
   }
 
@@ -178,10 +177,6 @@ export class Draft {
     checkLimit(this.#topics.size, 64, "topics", advice);
     checkLimit(count, 65_536, "records", advice);
     checkLimit(toBinary(TransactRequestSchema, request).length, 8 << 20, "bytes", advice);
-    const [topic] = this.#topics.keys();
-    if (connection.needsDiscovery && topic) {
-      await connection.unary(ProduceService.method.getRoutes, { topic }, { signal });
-    }
     await send(connection, request, signal);
     stamp.sequence++;
     if (!named) idle.push(stamp); // not after a failure, when its sequence may be in use
@@ -198,16 +193,12 @@ async function send(connection: Connection, request: TransactRequest, signal: Ab
     throw new MalachiError(Code.DeadlineExceeded, "it is too late to retry the transaction without duplicates");
   };
   const { message } = await connection
-    .unary(TransactionService.method.transact, request, { signal, onUnknown, onRetry })
+    .unary(TransactionService.method.transact, request, { signal, onUnknown, onRetry, topic: request.writes[0]?.topic })
     .catch((error: unknown) => {
       // A refusal settles nothing, because an earlier attempt can still be in progress.
-      throw explain(error as MalachiError).withOutcome(unknown);
+      throw (error as MalachiError).withOutcome(unknown);
     });
   connection.reportWarning(message.warning);
-}
-
-function explain(error: MalachiError): MalachiError {
-  return error.code === Code.Unimplemented ? needsLevel(transactionLevel, "transactions") : error;
 }
 
 function checkLimit(actual: number, limit: number, unit: string, advice: string): void {

@@ -6,7 +6,7 @@ import { decodeRecords, withEncodedRecords } from "../src/decoder.js";
 import { FetchRequestSchema, FetchResponseSchema, GetCursorResponseSchema } from "../src/gen/malachi/v1/fetch_pb.js";
 import { GroupService, PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
 import { Client, Consumer, type ConsumerRecord, GroupConsumer } from "../src/index.js";
-import { fakeFetch, refuse, reply } from "./fake.js";
+import { fakeCluster, fakeFetch, refuse, reply } from "./fake.js";
 
 const servers = ["https://a.test"];
 
@@ -43,7 +43,7 @@ test("records are decoded as the generated code decodes them", () => {
 
 test("a failure while the loop's body is busy does not use up the time for retries", async () => {
   const pages = [{ cursor: "1", records: [{ id: "a" }] }, undefined, { cursor: "2", records: [{ id: "b" }] }];
-  const fetch = fakeFetch(({ method }) => {
+  const fetch = fakeCluster(({ method }) => {
     if (method !== "Fetch") return reply(GetCursorResponseSchema, {});
     const page = pages.shift();
     return page ? reply(FetchResponseSchema, page) : refuse("unavailable");
@@ -57,7 +57,7 @@ test("a failure while the loop's body is busy does not use up the time for retri
 
 test("a page counts as processed even if the loop's body empties its array", async () => {
   let polls = 0;
-  const fetch = fakeFetch(({ method }) => {
+  const fetch = fakeCluster(({ method }) => {
     if (method !== "Poll") return reply(EmptySchema, {});
     return reply(PollResponseSchema, { member: "m", aliveMs: 600_000, page: { records: [{ id: String(++polls) }] } });
   });
@@ -80,7 +80,7 @@ test("stop ends a loop that cannot reach the cluster", async () => {
 
 test("ready fixes the start position before the loop begins", async () => {
   let end = 0;
-  const fetch = fakeFetch(({ method, body }) => {
+  const fetch = fakeCluster(({ method, body }) => {
     if (method !== "Fetch") return reply(GetCursorResponseSchema, { cursor: String(end) });
     return reply(FetchResponseSchema, { records: [{ id: fromBinary(FetchRequestSchema, body).cursor }] });
   });

@@ -1,7 +1,11 @@
 import { gunzipSync } from "node:zlib";
 import { create, type DescMessage, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { type ErrorDetail, ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
-import { type ProduceRequest, ProduceRequestSchema } from "../src/gen/malachi/v1/produce_pb.js";
+import {
+  GetRoutesResponseSchema,
+  type ProduceRequest,
+  ProduceRequestSchema,
+} from "../src/gen/malachi/v1/produce_pb.js";
 
 /** A request, as a `fetch` that replaces the network sees it. */
 export interface Call {
@@ -35,6 +39,14 @@ export function fakeFetch(handle: (call: Call) => Response | Promise<Response>):
     return handle(call);
   };
   return Object.assign(fake, { calls });
+}
+
+/** Like `fakeFetch`, but it responds to the check of the level by itself, and does not record it. */
+export function fakeCluster(handle: (call: Call) => Response | Promise<Response>): ReturnType<typeof fakeFetch> {
+  const others = fakeFetch(handle);
+  const fake: typeof fetch = async (url, init) =>
+    (url as string).endsWith("/GetRoutes") ? reply(GetRoutesResponseSchema, { level: 23 }) : others(url, init);
+  return Object.assign(fake, { calls: others.calls });
 }
 
 export function reply<T extends DescMessage>(schema: T, message: MessageInitShape<T>, cluster = "ours"): Response {

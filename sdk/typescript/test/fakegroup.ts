@@ -12,7 +12,6 @@ const payload = (value: string) => ({ form: { case: "data", value: Buffer.from(v
 /** A broker with one range of ten records in pages of four, and one member. IDs are offsets. */
 export class FakeGroup {
   committed = 0;
-  hasSpans = true;
   commitWanted = false;
   /** The crashes that it reports for record 1. */
   crashes = 0;
@@ -45,7 +44,7 @@ export class FakeGroup {
     if (reason) return refuse("not_found", create(ErrorDetailSchema, { reason }));
     const lease = {
       aliveMs: 600_000,
-      assignment: { ranges: [{}], interrupted: this.crashes > 0, commitWanted: this.commitWanted },
+      assignment: { ranges: [{ interrupted: this.crashes > 0 }], commitWanted: this.commitWanted },
     };
     switch (call.method) {
       case "Poll":
@@ -78,7 +77,7 @@ export class FakeGroup {
       }
       default:
         if (fromBinary(produce.GetRoutesRequestSchema, call.body).topic === "missing") return refuse("not_found");
-        return reply(produce.GetRoutesResponseSchema, { level: 8 });
+        return reply(produce.GetRoutesResponseSchema, { level: 23 });
     }
   }
 
@@ -102,7 +101,7 @@ export class FakeGroup {
       headers,
       time: this.time,
     }));
-    const spans = this.hasSpans && count > 0 ? [{ slice: {}, offset: BigInt(from), records: count }] : [];
+    const spans = count > 0 ? [{ slice: {}, offset: BigInt(from), records: count }] : [];
     const page = { records, spans, cursor: String(from + count), atTail: wantAtTail && count === 0 };
     return reply(pb.PollResponseSchema, { ...lease, member: "m", page });
   }

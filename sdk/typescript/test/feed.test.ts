@@ -11,7 +11,7 @@ import {
   SubscribeResponseSchema,
 } from "../src/gen/malachi/v1/fetch_pb.js";
 import { Client, Code, type Feed, type FeedOptions, Gap_Kind, Reason } from "../src/index.js";
-import { fakeFetch, refuse, reply } from "./fake.js";
+import { fakeCluster, refuse, reply } from "./fake.js";
 
 /** Each character of `ids` is a record, and the last one is also the cursor. */
 function page(ids: string, ...gaps: Gap_Kind[]) {
@@ -47,7 +47,7 @@ function script(t: TestContext, ...responses: (Response | Promise<Response>)[]) 
   t.after(() => {
     clearInterval(clock);
   });
-  const fetch = fakeFetch(({ method }) =>
+  const fetch = fakeCluster(({ method }) =>
     method === "WhoAmI" ? reply(EmptySchema, {}) : (responses.shift() ?? refuse("unimplemented")),
   );
   const warnings: string[] = [];

@@ -1,15 +1,16 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { fromBinary, type MessageInitShape } from "@bufbuild/protobuf";
+import { create, fromBinary, type MessageInitShape, toJson } from "@bufbuild/protobuf";
 import {
   FetchRequestSchema,
   FetchResponseSchema,
+  FilterSchema,
   GetCursorResponseSchema,
   ReadLastRequestSchema,
   ReadLastResponseSchema,
 } from "../src/gen/malachi/v1/fetch_pb.js";
 import { Client, Code, Consumer, type Filter, Gap_Kind, GroupConsumer, Reason, text } from "../src/index.js";
-import { fakeFetch, refuse, reply } from "./fake.js";
+import { fakeCluster, refuse, reply } from "./fake.js";
 
 const data = (value: string) => ({ form: { case: "data", value: new TextEncoder().encode(value) } }) as const;
 const keyed = (key: string, id: string) => ({ key: data(key), id });
@@ -19,7 +20,7 @@ const last = (fields: MessageInitShape<typeof ReadLastResponseSchema>) => reply(
 /** Gives the responses in turn, and then fails. */
 function serve(...responses: Response[]) {
   const warnings: string[] = [];
-  const fetch = fakeFetch(({ method }) =>
+  const fetch = fakeCluster(({ method }) =>
     method === "GetCursor"
       ? reply(GetCursorResponseSchema, { cursor: "0" })
       : (responses.shift() ?? refuse("internal")),
@@ -29,40 +30,29 @@ function serve(...responses: Response[]) {
   return { client, bodies, warnings };
 }
 
-test("the pages of an older broker are filtered in the client", async () => {
-  const records = [
-    { id: "a", value: data("aab"), time: { nanos: 999_999_999 } },
-    { ...keyed("", "b"), headers: [{ key: "h", value: data("") }], time: { seconds: 1n } },
-    { ...keyed("k", "c"), headers: ["1", "2"].map((value) => ({ key: "h", value: data(value) })) },
-    { ...keyed("ké", "d"), value: data("ba") },
-  ];
-  const cases: [Filter, string][] = [
-    [{ contains: "" }, "abcd"],
-    [{ key: "" }, "b"],
-    [{ key: Buffer.from("k") }, "c"],
-    [{ keyPrefix: "" }, "bcd"],
-    [{ keyPrefix: "k", contains: "a" }, "d"],
-    [{ contains: "ab" }, "a"],
-    [{ headers: [{ key: "h" }] }, "bc"],
-    [{ headers: [{ key: "h", value: "" }] }, "b"],
-    [{ headers: [{ key: "h", value: "2" }] }, "c"],
-    [{ headers: [{ key: "h" }, { key: "x" }] }, ""],
-    [{ timeFrom: new Date(1000) }, "b"],
-    [{ timeUntil: new Date(1000) }, "acd"],
-  ];
-  for (const [filter, want] of cases) {
-    const { client } = serve(page({ records, cursor: "1" }), page({ cursor: "1", atTail: true }));
-    let got = "";
-    for await (const { id } of new Consumer(client, "t", { filter, exitAtEnd: true })) got += id;
-    assert.equal(got, want, JSON.stringify(filter));
-  }
+test("every condition of a filter reaches the broker", async () => {
+  const headers = [{ key: "h" }, { key: "i", value: "" }];
+  const times = { timeFrom: new Date(1000), timeUntil: new Date(2000) };
+  const filter: Filter = { key: "", keyPrefix: Buffer.from("p"), contains: "c", headers, ...times };
+  const { client, bodies } = serve(page({ cursor: "0", atTail: true }));
+  await new Consumer(client, "t", { filter, exitAtEnd: true }).pages().next();
+  const want = create(FilterSchema, {
+    key: data(""),
+    keyPrefix: data("p"),
+    contains: data("c"),
+    headers: [{ key: "h" }, { key: "i", value: data("") }],
+    timeFrom: { seconds: 1n },
+    timeUntil: { seconds: 2n },
+  });
+  const got = fromBinary(FetchRequestSchema, bodies("Fetch")[0] ?? Buffer.of()).filter;
+  assert.deepEqual(got && toJson(FilterSchema, got), toJson(FilterSchema, want));
 });
 
 test("a page without a match advances the cursor, without a backoff or an end", async (t) => {
   t.mock.timers.enable({ apis: ["setTimeout"] }); // a backoff would never finish
   const { client, bodies } = serve(
     page({ cursor: "1", scannedBytes: 1n }),
-    page({ cursor: "2", records: [keyed("other", "a")] }),
+    page({ cursor: "2", scannedBytes: 1n }),
     page({ cursor: "3", scannedBytes: 1n, records: [keyed("k", "b")] }),
     page({ cursor: "3", scannedBytes: 0n, atTail: true }),
   );
@@ -75,19 +65,17 @@ test("a page without a match advances the cursor, without a backoff or an end", 
   }
 });
 
-test("get continues backwards, with larger pages on an older broker", async () => {
+test("get continues backwards", async () => {
   const { client, bodies } = serve(
     last({ startCursor: "3", hasOlder: true, scannedBytes: 0n }),
-    last({ startCursor: "2", hasOlder: true, records: [keyed("other", "d")] }),
-    last({ startCursor: "1", hasOlder: true, records: [keyed("k", "a"), keyed("k", "b"), keyed("other", "c")] }),
+    last({ startCursor: "2", hasOlder: true, records: [keyed("k", "b")] }),
     last({}),
   );
   assert.equal((await client.get("t", "k"))?.id, "b");
   assert.equal(await client.get("t", "k"), undefined);
   const requests = bodies("ReadLast").map((body) => fromBinary(ReadLastRequestSchema, body));
-  assert.equal(requests.map(({ before, count }) => `${before}:${count}`).join(" "), ":1 3:1 2:1000 :1");
+  assert.equal(requests.map(({ before, count }) => `${before}:${count}`).join(" "), ":1 3:1 :1");
   assert.ok(requests.every(({ filter }) => filter?.key));
-  assert.equal(bodies("GetCursor").length, 1, "brokers are discovered once");
 });
 
 test("an incomplete lookup is an error", async () => {
@@ -113,23 +101,18 @@ test("get reports a trimmed partition", async () => {
   assert.deepEqual(warnings, ["malachi: a newer record of the key may have been trimmed from range r"]);
 });
 
-test("decode gives each record its schemas, and fails if the broker ignores it", async () => {
+test("decode gives each record its schemas", async () => {
   const [keySchema, valueSchema] = [
     { id: 7, type: "", error: "unknown" },
     { id: 8, type: "AVRO", error: "" },
   ];
   const found = { records: [{ ...keyed("k", "a"), keySchema, valueSchema }], scannedBytes: 1n };
   const decoding = { failed: 1, reason: "unknown" };
-  const { client, bodies, warnings } = serve(
-    last({ ...found, decoding }),
-    page({ ...found, decoding, cursor: "1" }),
-    page({ scannedBytes: 1n, cursor: "2" }),
-  );
+  const { client, bodies, warnings } = serve(last({ ...found, decoding }), page({ ...found, decoding, cursor: "1" }));
   const record = await client.get("t", "k", { decode: true });
   assert.deepEqual([record?.keySchema, record?.valueSchema], [keySchema, valueSchema]);
   const pages = new Consumer(client, "t", { decode: true, filter: { contains: "x" } }).pages();
   assert.equal((await pages.next()).value?.records[0]?.valueSchema?.id, 8);
-  await assert.rejects(pages.next(), { code: Code.Unimplemented });
   assert.ok(fromBinary(ReadLastRequestSchema, bodies("ReadLast")[0] ?? Buffer.of()).decode);
   assert.ok(fromBinary(FetchRequestSchema, bodies("Fetch")[0] ?? Buffer.of()).decode);
   assert.match(warnings.join(), /can miss records that cannot be decoded: unknown/);

@@ -19,18 +19,12 @@ const failOn =
     if (id === failing) throw failure;
   };
 
-for (const [hasSpans, end] of [
-  [true, 6],
-  [false, 8],
-] as const) {
-  test(`stop commits the current ${hasSpans ? "record" : "page of an older broker"}`, async () => {
-    const { broker, member } = start();
-    broker.hasSpans = hasSpans;
-    let seen = 0;
-    for await (const { id } of member) if (++seen && id === "5") member.stop();
-    assert.deepEqual([seen, broker.committed], [end, end]);
-  });
-}
+test("stop commits the current record", async () => {
+  const { broker, member } = start();
+  let seen = 0;
+  for await (const { id } of member) if (++seen && id === "5") member.stop();
+  assert.deepEqual([seen, broker.committed], [6, 6]);
+});
 
 for (const how of ["break", "throw", "abort"]) {
   test(`after ${how}, the earlier records are flushed and committed`, async () => {

@@ -32,15 +32,14 @@ class ModelBroker {
     return faults;
   }
 
-  /** Returns the fault of each item. Without a sequence, nothing is deduplicated. */
-  produce(sequence: number | undefined, items: number[], random: Random): (lanes.Fault | undefined)[] {
+  /** Returns the fault of each item. */
+  produce(sequence: number, items: number[], random: Random): (lanes.Fault | undefined)[] {
     const faults = this.#latest.map((latest, range) => {
-      const fault =
-        sequence && sequence <= this.calmUntil ? undefined : [refused, refused, unknown, permanent][random(12)];
+      const fault = sequence <= this.calmUntil ? undefined : [refused, refused, unknown, permanent][random(12)];
       if (fault && (fault !== unknown || random(2))) return fault;
-      if (sequence !== undefined && sequence < latest) return superseded;
+      if (sequence < latest) return superseded;
       if (sequence !== latest) this.log.push(...items.filter((item) => rangeOf(item) === range));
-      this.#latest[range] = sequence ?? latest;
+      this.#latest[range] = sequence;
       return fault;
     });
     return items.map((item) => faults[rangeOf(item)]);
@@ -55,7 +54,7 @@ function run({ Lane }: typeof lanes, random: Random): void {
   const outcomes: lanes.Outcome<number, lanes.Fault>[] = [];
   const delayed: (() => unknown)[] = []; // requests that arrive after their timeout
   const sent = new Map<number, string>();
-  const upgradeAt = [0, 300, Infinity][random(3)] ?? 0;
+  const pipelines = random(3) > 0;
   let [now, added] = [0, 0];
   const addedAt: number[] = [];
   const addSome = (): void => {
@@ -66,12 +65,11 @@ function run({ Lane }: typeof lanes, random: Random): void {
   };
   const ahead = new Map<number, () => Faults>();
   /** A request arrives at once, or only when its response is due. */
-  const transmit = (step: lanes.Send<number>, idempotent: boolean): (() => Faults) => {
-    const deliver = () =>
-      idempotent ? broker.produceAfter(step, random) : broker.produce(undefined, step.items, random);
+  const transmit = (step: lanes.Send<number>): (() => Faults) => {
+    const deliver = () => broker.produceAfter(step, random);
     const network = step.sequence <= broker.calmUntil ? 4 : random(8);
     if (network === 1) deliver(); // the response is lost
-    if (network === 2 && idempotent) delayed.push(deliver);
+    if (network === 2) delayed.push(deliver);
     if (network === 3) return deliver;
     const faults = network > 3 ? deliver() : step.items.map(() => (network === 0 ? refused : unknown));
     return () => faults;
@@ -83,7 +81,7 @@ function run({ Lane }: typeof lanes, random: Random): void {
     addSome();
     if (random(4) === 0) delayed.shift()?.();
     if (random(ahead.size > 0 ? 20 : 200) === 0) outcomes.push(...lane.abort(permanent));
-    const step = lane.next(now, now >= upgradeAt);
+    const step = lane.next(now, pipelines);
     if (step.kind === "expire") {
       step.items.forEach(checkExpired);
       outcomes.push(...step.items.map((item) => ({ item, fault: permanent, unknown: false })));
@@ -91,27 +89,24 @@ function run({ Lane }: typeof lanes, random: Random): void {
     if (step.kind !== "send") continue;
     const [oldest = 0, newest = 0] = [step.items[0], step.items.at(-1)].map((item) => addedAt[item ?? 0]);
     assert(newest - oldest <= config.timeoutMs / 16, "a batch stays open too long");
-    const idempotent = now >= upgradeAt;
-    if (idempotent) {
-      assert.equal(step.items.join(), sent.get(step.sequence) ?? step.items.join(), "a sequence has two contents");
-      sent.set(step.sequence, step.items.join());
-    }
-    const respond = (step.after ? ahead.get(step.sequence) : undefined) ?? transmit(step, idempotent);
+    assert.equal(step.items.join(), sent.get(step.sequence) ?? step.items.join(), "a sequence has two contents");
+    sent.set(step.sequence, step.items.join());
+    const respond = (step.after ? ahead.get(step.sequence) : undefined) ?? transmit(step);
     ahead.delete(step.sequence);
     addSome();
-    for (let next; (next = lane.sendAhead(now));) ahead.set(next.sequence, transmit(next, true));
+    for (let next; (next = lane.sendAhead(now));) ahead.set(next.sequence, transmit(next));
     const faults = respond();
     const evidence = { conflict: faults[0] === conflict, superseded: faults.includes(superseded), broker: 1n };
     const listed = new Set(faults[0] === invalid || faults[0] === invalidButStored ? [0] : []);
-    const finished = lane.finish(faults, idempotent, now, { ...evidence, invalid: listed });
+    const finished = lane.finish(faults, now, { ...evidence, invalid: listed });
     if (faults[0] === invalid && now < newest + config.timeoutMs) {
       assert.equal(finished.length, 1, "a valid item fails with an invalid one");
     }
     const isUnused = !step.items.some((item) => broker.log.includes(item));
     if (listed.size > 0 && isUnused) sent.delete(step.sequence);
-    for (const { item, fault, unknown } of finished) {
+    for (const { item, fault } of finished) {
       assert(fault !== conflict && fault !== superseded, "an item fails because of another batch");
-      if (fault?.temporary && (idempotent || !unknown)) checkExpired(item);
+      if (fault?.temporary) checkExpired(item);
     }
     outcomes.push(...finished);
   }
@@ -138,8 +133,11 @@ simulate("src/lane.ts", run, {
   "a sent batch grows": ["batch.attempts > 0", "false", /two contents|acknowledged item is missing/],
   "a sequence is reused": ["++this.#sequence", "1", /two contents/],
   "a resend gets a new sequence": ["sequence: batch.sequence,", "sequence: ++this.#sequence,", /stored twice/],
-  "a resend drops the stored items": ["if (idempotent) return [];", "", /two contents/],
-  "an unknown outcome is resent to an old cluster": ["(idempotent || !entry.unknown)", "true", /stored twice/],
+  "a resend drops an item": [
+    "return []; // the broker",
+    "return batch.entries.splice(0, 1); // the broker",
+    /two contents|failed item is stored|expires early/,
+  ],
   "an unknown outcome is forgotten": ["entry.unknown || fault", "fault", /failed item is stored/],
   "a partial success is forgotten": ["entry.stored ||=", "entry.stored =", /failed item is stored/],
   "a sent batch expires as unsent": ["batch.attempts === 0 && ", "", /failed item is stored/],
@@ -163,7 +161,7 @@ test("a load balancer rarely gets a batch ahead", () => {
   for (let step = lane.next(0, true); step.kind === "send"; step = lane.next(0, true)) {
     lane.sendAhead(0);
     if (step.after) refusals++;
-    lane.finish([step.after ? conflict : undefined], true, 0, { conflict: !!step.after });
+    lane.finish([step.after ? conflict : undefined], 0, { conflict: !!step.after });
   }
   assert.equal(refusals, 4);
 });
@@ -185,7 +183,7 @@ test("behind a load balancer, the lane never awaits a batch whose predecessor we
       for (let next; (next = lane.sendAhead(0));) route(next);
       const result = sent.get(step.sequence);
       assert(result && !result.stalls);
-      lane.finish([result.conflict ? conflict : undefined], true, 0, result.conflict ? { conflict: true } : result);
+      lane.finish([result.conflict ? conflict : undefined], 0, result.conflict ? { conflict: true } : result);
     }
   }
 });

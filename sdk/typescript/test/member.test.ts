@@ -21,14 +21,9 @@ class ModelGroup {
   /** The records whose output is durable. */
   readonly durable = new Set<number>();
   readonly #seenAt = new Map<string, number>();
-  readonly #spans: boolean;
   #joins = 0;
   #version = 0n;
   #revoked: string | undefined;
-
-  constructor(spans: boolean) {
-    this.#spans = spans;
-  }
 
   owner(now: number): string | undefined {
     for (const [id, seenAt] of this.#seenAt) if (now >= seenAt + aliveMs) this.#seenAt.delete(id);
@@ -71,7 +66,7 @@ class ModelGroup {
     }
     const reads = request.member !== "" && this.owner(now) === member && this.#revoked !== member;
     const records = Array.from({ length: reads ? Math.min(4, total - from) : 0 }, (_, i) => from + i);
-    const spans = this.#spans && records.length > 0 ? [{ slice, offset: BigInt(from), records: records.length }] : [];
+    const spans = records.length > 0 ? [{ slice, offset: BigInt(from), records: records.length }] : [];
     const page = { ...noRecords, records, spans, cursor: String(from + records.length) };
     return { member, page, assignment: this.heartbeat(member, now) ?? settled };
   }
@@ -100,8 +95,7 @@ interface Process {
 }
 
 function run({ Member }: typeof members, random: Random): void {
-  const hasSpans = random(4) > 0;
-  const group = new ModelGroup(hasSpans);
+  const group = new ModelGroup();
   const batches = { maxRecords: 1 + random(6), maxWaitMs: random(30), commitEach: true };
   const delivery = [singly, { ...singly, maxRecords: Infinity }, batches][random(3)] ?? singly;
   const config = { ...defaults, ...delivery, manual: random(3) === 0, canFlush: random(2) === 0 };
@@ -133,17 +127,17 @@ function run({ Member }: typeof members, random: Random): void {
     return respond(process, group.commit(request, now), () => process.state.endCommit(request, now));
   };
   /** Ends the loop. Unless the handler has failed, a later member must repeat nothing. */
-  const leave = (process: Process, stopped: boolean): void => {
+  const leave = (process: Process): void => {
     const { state } = process;
     if (state.finalMark) flush(process, state.finalMark);
-    const exact = !config.manual && state.id === group.owner(now) && (hasSpans || stopped);
+    const exact = !config.manual && state.id === group.owner(now);
     group.leave(state.buildRequest(), now);
     if (exact) assert(group.committed >= process.finished, "a finished record is repeated");
     processes[processes.indexOf(process)] = start();
   };
   const deliver = (process: Process, records: number[]): Event => {
     const { state } = process;
-    assert(!process.stopping || !hasSpans, "a record is delivered after stop");
+    assert(!process.stopping, "a record is delivered after stop");
     assert(records.length > 0 && records.length <= config.maxRecords, "a delivery has the wrong size");
     assert.equal(group.owner(now), state.id, "a record is delivered without ownership");
     const [first = 0] = records;
@@ -160,7 +154,7 @@ function run({ Member }: typeof members, random: Random): void {
       });
       return undefined;
     }
-    if (faulty && random(12) === 0) return () => leave(process, false); // the handler throws
+    if (faulty && random(12) === 0) return () => leave(process); // the handler throws
     return () => {
       for (const record of records) handled.add(record);
       if (config.manual || config.canFlush) process.buffered.push(...records);
@@ -185,7 +179,7 @@ function run({ Member }: typeof members, random: Random): void {
       if (config.canFlush) assert.equal(group.owner(now), state.id, "output is flushed without ownership");
       return () => flush(process, step.mark);
     }
-    if (step.kind === "stop") leave(process, true);
+    if (step.kind === "stop") leave(process);
     if (step.kind === "rejoin") processes[processes.indexOf(process)] = start();
     if (step.kind === "poll") {
       const response = group.poll(step.request, now);
@@ -302,15 +296,18 @@ simulate("src/member.ts", run, {
   ],
   "the lease is ignored": ["(batchDue || flushDue) &&", "flushDue &&", /delivered without ownership/],
   "a flush ignores the lease": ["(batchDue || flushDue) &&", "batchDue &&", /flushed without ownership/],
-  "stop finishes the page": ["!this.#indivisible))", "!this.#inPage))", /after stop|repeated/],
-  "stop divides a page without spans": ["!this.#indivisible))", "true))", /repeated/],
+  "stop finishes the page": [
+    'if (this.#stopping) return { kind: "stop" };',
+    'if (this.#stopping && !this.#inPage) return { kind: "stop" };',
+    /after stop|repeated/,
+  ],
   "the cursor survives an eviction": [
     'if (this.#lost) return { kind: "rejoin" };',
     "if (this.#lost) return this.#startPoll();",
     /join carries/,
   ],
   "an empty page commits tasks": ["newest && !this.#inPage", "false", early],
-  "a range is released with tasks": ["!hasTasks && !this.#indivisible", "!this.#indivisible", /outlives its range/],
+  "a range is released with tasks": [" && !hasTasks) this.rewind();", ") this.rewind();", /outlives its range/],
   "an eviction is ignored": ["this.#lost = true;", "", /no progress/],
 });
 
@@ -377,19 +374,17 @@ test("a member that has waited for its tasks at the end polls again", () => {
   assert.notEqual(state.next(0).kind, "stop");
 });
 
-test("a page is interleaved only if the broker allows it", () => {
+test("the ranges of a page take turns", () => {
   const spans = [
     { slice: "0/1", offset: 0n, records: 2 },
     { slice: "1/1", offset: 2n, records: 1 },
   ];
-  for (const canInterleave of [true, false]) {
-    const state = new members.Member<number>({ ...defaults, ...singly, concurrency: 3 });
-    state.renew({ sentAt: 0, aliveMs }, settled);
-    poll(state, { cursor: "start" });
-    poll(state, { cursor: "a", records: [0, 1, 2], spans, canInterleave });
-    for (const record of canInterleave ? [0, 2, 1] : [0, 1, 2]) {
-      assert.deepEqual(state.next(0), { kind: "deliver", records: [record] });
-      startTask(state);
-    }
+  const state = new members.Member<number>({ ...defaults, ...singly, concurrency: 3 });
+  state.renew({ sentAt: 0, aliveMs }, settled);
+  poll(state, { cursor: "start" });
+  poll(state, { cursor: "a", records: [0, 1, 2], spans });
+  for (const record of [0, 2, 1]) {
+    assert.deepEqual(state.next(0), { kind: "deliver", records: [record] });
+    startTask(state);
   }
 });

@@ -9,11 +9,11 @@ import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malac
 import { Client, Code, type MalachiError, Producer, type ProducerOptions, Reason, text } from "../src/index.js";
 import { type Call, fakeFetch, refuse, reply } from "./fake.js";
 
-function start(level: number, produce: (call: Call) => Response | Promise<Response>, options?: ProducerOptions) {
+function start(produce: (call: Call) => Response | Promise<Response>, options?: ProducerOptions) {
   const fetch = fakeFetch((call) =>
     call.method === "Produce"
       ? produce(call)
-      : reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level }),
+      : reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 23 }),
   );
   const sent = () =>
     fetch.calls
@@ -28,22 +28,9 @@ function start(level: number, produce: (call: Call) => Response | Promise<Respon
 const acknowledge = (call: Call): Response =>
   reply(ProduceResponseSchema, { results: [{ recordCount: call.produce().records.length }] });
 
-test("below level 6, only records that are certainly not stored are resent", async () => {
-  const blocked = { code: "unavailable", detail: { reason: Reason.RANGE_BLOCKED } };
-  const noQuorum = { code: "unavailable", detail: { reason: Reason.NO_QUORUM, outcomeUnknown: true } };
-  const results = [undefined, blocked, noQuorum].map((error, i) => ({ recordCount: 1, recordIndexes: [i], error }));
-  const { producer, sent } = start(5, (call) => {
-    assert.equal(call.produce().producer, "");
-    return sent().length === 1 ? reply(ProduceResponseSchema, { results }) : acknowledge(call);
-  });
-  const [a, b, c] = ["a", "b", "c"].map((value) => producer.send({ value }));
-  await Promise.all([a, b, assert.rejects(c as Promise<void>, { reason: Reason.NO_QUORUM, outcomeUnknown: true })]);
-  assert.deepEqual(sent(), [["a", "b", "c"], ["b"]]);
-});
-
 test("invalid records fail no others", async () => {
   const detail = create(ErrorDetailSchema, { reason: Reason.INVALID_RECORD, metadata: { invalid_records: "1-1,3-9" } });
-  const { producer, sent } = start(6, (call) =>
+  const { producer, sent } = start((call) =>
     sent().length === 1 ? refuse("invalid_argument", detail) : acknowledge(call),
   );
   const results = await Promise.allSettled(["a", "b", "c", "d", "e"].map((value) => producer.send({ value })));
@@ -54,7 +41,7 @@ test("invalid records fail no others", async () => {
 test("parts say which records of a failed request are stored", async () => {
   const error = { code: "not_found", detail: { reason: Reason.TOPIC_NOT_FOUND } };
   const parts = [{ recordIndexes: [1] }, { recordIndexes: [0], error }];
-  const { producer } = start(6, () => reply(ProduceResponseSchema, { results: [{ recordCount: 2, error, parts }] }));
+  const { producer } = start(() => reply(ProduceResponseSchema, { results: [{ recordCount: 2, error, parts }] }));
   const results = await Promise.allSettled([producer.send({ value: "a" }), producer.send({ value: "b" })]);
   assert.deepEqual(
     results.map(({ status }) => status),
@@ -63,7 +50,7 @@ test("parts say which records of a failed request are stored", async () => {
 });
 
 test("flush reports a failure that had no callback, such as a response without results", async () => {
-  const { producer } = start(6, () => reply(ProduceResponseSchema, {}));
+  const { producer } = start(() => reply(ProduceResponseSchema, {}));
   await producer.enqueue({ value: "a" });
   await assert.rejects(producer.flush(), { code: Code.Internal, outcomeUnknown: true });
   await assert.rejects(producer.flush(), { code: Code.Internal });
@@ -77,7 +64,7 @@ test("flush reports a failure that had no callback, such as a response without r
 test("a full buffer makes callers wait, in order, until they abort", async () => {
   let open!: () => void;
   const gate = new Promise<void>((resolve) => (open = resolve));
-  const { producer, sent } = start(6, (call) => gate.then(() => acknowledge(call)), { maxBufferedBytes: 1 });
+  const { producer, sent } = start((call) => gate.then(() => acknowledge(call)), { maxBufferedBytes: 1 });
   const abort = new AbortController();
   const admitted: string[] = [];
   const enqueue = (value: string, signal?: AbortSignal) =>
@@ -102,7 +89,7 @@ test("an aborted close fails every record, and only the sent one has an unknown 
     abort.abort();
     throw new TypeError("fetch failed");
   };
-  const { producer } = start(6, lose, { maxBufferedBytes: 1 });
+  const { producer } = start(lose, { maxBufferedBytes: 1 });
   const errors: (MalachiError | undefined)[] = [];
   for (const value of "abc") void producer.enqueue({ value }, { onResult: (error) => errors.push(error) });
   await producer.close({ signal: abort.signal });
@@ -113,7 +100,7 @@ test("an aborted close fails every record, and only the sent one has an unknown 
 });
 
 test("records are copied, and checked against the limits", async () => {
-  const { producer, sent } = start(6, acknowledge);
+  const { producer, sent } = start(acknowledge);
   const value = Buffer.from("kept");
   const stored = producer.send({ value });
   value.fill(0);
@@ -129,7 +116,7 @@ test("records are copied, and checked against the limits", async () => {
 test("a loop that never waits for I/O lets requests complete before the buffer is full", async (t) => {
   let now = performance.now();
   t.mock.method(performance, "now", () => now);
-  const { producer } = start(6, (call) => setImmediate(acknowledge(call)));
+  const { producer } = start((call) => setImmediate(acknowledge(call)));
   let stored = 0;
   for (let i = 0; i < 200; i++, now += 1000) {
     await producer.enqueue({ value: "a" }, { onResult: (error) => (stored += error ? 0 : 1) });
@@ -139,7 +126,7 @@ test("a loop that never waits for I/O lets requests complete before the buffer i
 });
 
 test("every waiting flush reports a failure, even if it is cleared, and later records are sent", async () => {
-  const { producer, sent } = start(6, (call) => (sent().length === 1 ? refuse("not_found") : acknowledge(call)));
+  const { producer, sent } = start((call) => (sent().length === 1 ? refuse("not_found") : acknowledge(call)));
   void producer.enqueue({ value: "a" });
   void producer.enqueue({ value: "b" }, { onResult: () => producer.clearFailure() });
   await Promise.all(
@@ -151,7 +138,7 @@ test("every waiting flush reports a failure, even if it is cleared, and later re
 });
 
 test("the failure of a send fails a flush only if the send was abandoned", async () => {
-  const { producer } = start(6, () => setImmediate(refuse("not_found")));
+  const { producer } = start(() => setImmediate(refuse("not_found")));
   await assert.rejects(producer.send({ value: "a" }), { code: Code.NotFound });
   await producer.flush();
   const abort = new AbortController();
@@ -163,7 +150,7 @@ test("the failure of a send fails a flush only if the send was abandoned", async
 
 test("unobserved failures are logged at once, after each interval, and on close", async (t) => {
   t.mock.timers.enable({ apis: ["setTimeout"] });
-  const { producer, warnings } = start(6, () => refuse("not_found"));
+  const { producer, warnings } = start(() => refuse("not_found"));
   const counts = () => warnings.map((line) => /topic t: (\d+) /.exec(line)?.[1]);
   for (const value of "abcd") await producer.enqueue({ value });
   await assert.rejects(producer.flush());
@@ -177,7 +164,7 @@ test("unobserved failures are logged at once, after each interval, and on close"
 test("a long retry is logged, at a limited rate", async (t) => {
   let now = 0;
   t.mock.method(performance, "now", () => (now += 50));
-  const { producer, warnings, sent } = start(6, (call) => {
+  const { producer, warnings, sent } = start((call) => {
     now += 3000;
     return sent().length < 5 ? refuse("unavailable") : acknowledge(call);
   });
@@ -192,7 +179,7 @@ for (const zlib of [true, false]) {
     const values = Array.from({ length: 200 }, (_, id) => JSON.stringify({ id, event: "page_view", path: `/p/${id}` }));
     const sizes = [];
     for (const compression of [true, false]) {
-      const { producer, calls, sent } = start(6, acknowledge, { compression });
+      const { producer, calls, sent } = start(acknowledge, { compression });
       await Promise.all(values.map((value) => producer.send({ value })));
       assert.deepEqual(sent(), [values]);
       sizes.push(calls.at(-1)?.bytes ?? 0);
@@ -202,7 +189,7 @@ for (const zlib of [true, false]) {
 }
 
 test("compression skips small requests, and pauses after one that does not shrink", async () => {
-  const { producer, calls } = start(6, acknowledge);
+  const { producer, calls } = start(acknowledge);
   const compressed = [];
   for (const value of ["a".repeat(500), randomBytes(4096), ...Array<string>(10).fill("a".repeat(4096))]) {
     await producer.send({ value });
@@ -213,37 +200,35 @@ test("compression skips small requests, and pauses after one that does not shrin
 
 test("many lanes and a shared signal cause no listener warning, and leave no listener", async (t) => {
   const warn = t.mock.method(process, "emitWarning");
-  const { producer } = start(6, (call) => setImmediate(acknowledge(call)), { lanes: 32 });
+  const { producer } = start((call) => setImmediate(acknowledge(call)), { lanes: 32 });
   const { signal } = new AbortController();
   await Promise.all(Array.from({ length: 200 }, (_, i) => producer.send({ key: String(i), value: "a" }, { signal })));
   assert.equal(warn.mock.callCount(), 0);
   assert.deepEqual(getEventListeners(signal, "abort"), []);
 });
 
-for (const level of [20, 21]) {
-  test(`at level ${level}, full batches ${level < 21 ? "do not " : ""}overlap`, async () => {
-    let [open, most] = [0, 0];
-    const respond = async (call: Call): Promise<Response> => {
-      const { sequence, afterSequence } = call.produce();
-      if (open > 0) assert.equal(afterSequence, sequence - 1n);
-      most = Math.max(most, ++open);
-      await setImmediate();
-      open--;
-      return acknowledge(call);
-    };
-    const { producer, sent } = start(level, respond, { maxBatchBytes: 1 });
-    const values = Array.from({ length: 40 }, (_, i) => String(i));
-    await Promise.all(values.map((value) => producer.send({ value })));
-    assert.deepEqual([sent().flat(), most], [values, level < 21 ? 1 : 8]);
-  });
-}
+test("full batches overlap", async () => {
+  let [open, most] = [0, 0];
+  const respond = async (call: Call): Promise<Response> => {
+    const { sequence, afterSequence } = call.produce();
+    if (open > 0) assert.equal(afterSequence, sequence - 1n);
+    most = Math.max(most, ++open);
+    await setImmediate();
+    open--;
+    return acknowledge(call);
+  };
+  const { producer, sent } = start(respond, { maxBatchBytes: 1 });
+  const values = Array.from({ length: 40 }, (_, i) => String(i));
+  await Promise.all(values.map((value) => producer.send({ value })));
+  assert.deepEqual([sent().flat(), most], [values, 8]);
+});
 
 test("a large record keeps its place while the topic's limit is confirmed", async () => {
   let recordMaxBytes = 0;
   const sizes: number[] = [];
   const fetch = fakeFetch((call) => {
     if (call.method !== "Produce") {
-      return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 21, recordMaxBytes });
+      return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 23, recordMaxBytes });
     }
     sizes.push(...call.produce().records.map(({ value }) => (value?.form.value as Uint8Array).length));
     return acknowledge(call);

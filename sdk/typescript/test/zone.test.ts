@@ -5,7 +5,7 @@ import { FetchResponseSchema, GetCursorResponseSchema } from "../src/gen/malachi
 import { GroupService, PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
 import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
 import { Client, Consumer, GroupConsumer, Producer, ProduceService, Reason } from "../src/index.js";
-import { fakeFetch, reply } from "./fake.js";
+import { fakeCluster, fakeFetch, reply } from "./fake.js";
 
 const servers = ["https://far"];
 
@@ -44,7 +44,7 @@ test("a new batch takes the suggested sequence, and a resend keeps its own", asy
   const sequences: bigint[] = [];
   const blocked = { code: "unavailable", detail: { reason: Reason.RANGE_BLOCKED } };
   const fetch = fakeFetch((call) => {
-    if (call.method !== "Produce") return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 6 });
+    if (call.method !== "Produce") return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 23 });
     const { sequence } = call.produce();
     const error = sequences.push(sequence) === 2 ? blocked : undefined;
     return reply(ProduceResponseSchema, { results: [{ recordCount: 1, nextSequence: sequence + 3n, error }] });
@@ -61,7 +61,7 @@ test("a member follows its pages to another broker, but only if that responds", 
       await setImmediate();
       if (host === "other" && !reachable) throw new TypeError("fetch failed");
       if (method !== "Poll")
-        return reply(GetRoutesResponseSchema, method === "GetRoutes" ? { servers: ["https://other"] } : {});
+        return reply(GetRoutesResponseSchema, method === "GetRoutes" ? { servers: ["https://other"], level: 23 } : {});
       if (hosts.push(host) === 6) member.stop();
       return reply(PollResponseSchema, { member: "m", aliveMs: 1e6, page: { cursor: "c", server: "https://other" } });
     });
@@ -74,7 +74,7 @@ test("a member follows its pages to another broker, but only if that responds", 
 
 test("a consumer follows its pages to another broker, but only if that responds", async () => {
   for (const reachable of [true, false]) {
-    const fetch = fakeFetch(async ({ host, method }) => {
+    const fetch = fakeCluster(async ({ host, method }) => {
       await setImmediate();
       if (host === "other" && !reachable) throw new TypeError("fetch failed");
       if (method === "Fetch")

@@ -124,6 +124,7 @@ class Failover:
         return self._connection.call(
             ctx.method,
             request,
+            topic="",  # an upgrade needs these calls
             attempt_timeout=timeout,
             retry_timeout=timeout,
             at_most_once=ctx.method.idempotency_level == IdempotencyLevel.UNKNOWN,

@@ -11,15 +11,14 @@ from connectrpc.code import Code
 from protobuf import Oneof
 
 from ._codec import to_message
-from ._connection import GET_ROUTES, Connection, method
-from ._errors import STATE_LEVEL, ConditionFailedError, MalachiError, check_type, invalid, needs_level
+from ._connection import Connection, method
+from ._errors import ConditionFailedError, MalachiError, check_type, invalid
 from ._process import check_fork, reset_after_fork
 from ._records import NO_VALUE, Data, Headers, encode_record, require_value, to_bytes
 from ._tracer import EndSpan, Tracer, trace_record
 from ._wait import Cancel
 from .v1.common_pb import Reason
 from .v1.conditional_pb import ProduceIfRequest, ProduceIfResponse
-from .v1.produce_pb import GetRoutesRequest
 
 _PRODUCE_IF = method("ConditionalService", "ProduceIf", ProduceIfRequest, ProduceIfResponse)
 
@@ -95,8 +94,6 @@ class ConditionalWriter:
     async def _send(self, request: ProduceIfRequest, cancel: Cancel | None) -> list[str]:
         """Number a request, and resend it until it has a final result."""
         check_fork()
-        if self._connection.needs_discovery:
-            await self._connection.call(GET_ROUTES, GetRoutesRequest(topic=request.topic), cancel=cancel)
         idle = self._idle  # after a fork during the call, the child must not get this producer
         try:
             request.producer, request.sequence = idle.pop()
@@ -121,8 +118,6 @@ class ConditionalWriter:
 
 def _explain(error: MalachiError, unknown: bool, took: float) -> MalachiError:
     """Only a timely refusal proves that an attempt with an unknown outcome was not stored."""
-    if error.code == Code.UNIMPLEMENTED:
-        error = needs_level(STATE_LEVEL, "conditional appends")
     if error.reason != Reason.CONDITION_FAILED:
         return error.with_outcome(unknown=unknown)
     if unknown and took > _DEDUPLICATION_WINDOW:

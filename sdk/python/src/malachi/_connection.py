@@ -30,6 +30,8 @@ _DISCOVER_HEADER, _SERVERS_HEADER = "malachi-discover", "malachi-servers"
 _ZONE_SERVER_HEADER = "malachi-zone-server"
 _CONTENT_TYPE = "application/proto"
 _QUIET_RETRY_SECONDS = 5
+# The lowest feature level of a cluster that this package supports.
+_FLOOR_LEVEL = 23
 
 
 def method[Request, Response](
@@ -68,7 +70,8 @@ class Connection:
         self.request_timeout = request_timeout
         self.retry_timeout = retry_timeout
         self.closed = False
-        self.needs_discovery = discovery  # until a response has listed the brokers
+        self._needs_discovery = discovery  # until a response has listed the brokers
+        self._is_level_checked = False  # it is high enough, which is final, or a proxy hides it
         self.runtime = runtime
         self._transport = transport
         self._warnings: set[str] = set()
@@ -93,15 +96,19 @@ class Connection:
         headers: Mapping[str, str] | None = None,
         compressor: Compressor | None = None,
         affinity: Affinity | None = None,
+        topic: str | None = None,
     ) -> Response:
         """Call until success, a permanent failure, or `retry_timeout`.
 
         A `retry_timeout` of 0 allows one attempt. With `at_most_once`, the call is not repeated
         after an unknown outcome. `on_unknown` is called for each attempt that has one, and may
-        change the request.
+        change the request. `topic` is the topic with which to check the cluster's level, or empty
+        for no check. By default, it is the request's.
         """
         check_fork()
         self.runtime.check_caller()
+        if not self._is_level_checked and info.name != GET_ROUTES.name:
+            await self._check_level(getattr(request, "topic", "") if topic is None else topic, retry_timeout, cancel)
         started = time.monotonic()
         deadline = started + (self.retry_timeout if retry_timeout is None else retry_timeout)
         timeout = attempt_timeout or self.request_timeout
@@ -128,11 +135,35 @@ class Connection:
                     raise
                 self.report_retry(info.name, started, error)
             await self.runtime.sleep(delay, cancel)
+        if isinstance(response, GetRoutesResponse) and response.level >= _FLOOR_LEVEL:
+            self._is_level_checked = True
         if self._discovery and isinstance(response, GetRoutesResponse | GetCursorResponse):
-            self.needs_discovery = False
+            self._needs_discovery = False
             if response.servers:
                 self._brokers.discover(list(response.servers))
         return response
+
+    async def _check_level(self, topic: str, retry_timeout: float | None, cancel: Cancel | None) -> None:
+        """Raise if the cluster is too old.
+
+        Its brokers would ignore the fields that they do not know, such as a tombstone or a filter.
+        Whoever may use a topic may get its routes, which have the level.
+        """
+        if not topic:
+            return
+        try:
+            request = GetRoutesRequest(topic=topic)
+            routes = await self.call(GET_ROUTES, request, cancel=cancel, retry_timeout=retry_timeout)
+        except MalachiError as error:
+            if error.temporary or error.code == Code.CANCELED:
+                raise
+            # A broker's refusal has a reason, and the caller's own call gets a more precise one.
+            self._is_level_checked |= not error.reason
+            return
+        if routes.level < _FLOOR_LEVEL:
+            advice = f"upgrade all brokers to 0.8.0 or later, and run malachi cluster level {_FLOOR_LEVEL}"
+            message = f"the cluster is too old for this client, which needs feature level {_FLOOR_LEVEL}: {advice}"
+            raise MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.CONFLICT)
 
     def report_retry(self, operation: str, started: float, error: MalachiError) -> None:
         """Log that an operation is retried, if that has gone on for a while."""
@@ -209,8 +240,8 @@ class Connection:
                     return await self._attempt(send, timeout, cancel, affinity, may_renew=False)
             raise
         self._cluster = self._cluster or response.headers.get(_CLUSTER_HEADER)
-        if self.needs_discovery and (servers := response.headers.get(_SERVERS_HEADER)):
-            self.needs_discovery = False
+        if self._needs_discovery and (servers := response.headers.get(_SERVERS_HEADER)):
+            self._needs_discovery = False
             self._brokers.discover(servers.split())
         self._follow_zone(broker, response)
         return response.body
@@ -219,7 +250,7 @@ class Connection:
         headers = {_CLUSTER_HEADER: self._cluster} if self._cluster else {}
         if self.zone:
             headers[_ZONE_HEADER] = self.zone
-        if self.needs_discovery:  # brokers before 0.7.0 list the others only with routes and cursors
+        if self._needs_discovery:
             headers[_DISCOVER_HEADER] = "1"
         if token:
             headers["authorization"] = f"Bearer {token}"
@@ -239,7 +270,7 @@ class Connection:
         """
         try:
             response = await self._send(broker, _WHO_AM_I, b"", {}, timeout, cancel)
-            if (failure := _error_of(response, broker)) and failure.temporary:  # older brokers have no WhoAmI
+            if (failure := _error_of(response, broker)) and failure.temporary:  # a refusal names the cluster too
                 raise failure
         except MalachiError as error:
             error.outcome_unknown = False

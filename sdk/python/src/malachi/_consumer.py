@@ -19,7 +19,7 @@ from ._brokers import Affinity
 from ._codec import FetchedPage
 from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
-from ._fetch import get_cursor, open_page, suggests_backlog
+from ._fetch import get_cursor, report_page, suggests_backlog
 from ._filter import Filter
 from ._records import Record, to_timestamp
 from ._runtime import run
@@ -157,7 +157,8 @@ class BaseConsumer:
             page, runtime = fetched.message, self._connection.runtime
             if page.server:
                 self._connection.move(self._affinity, page.server, self._cancel)
-            records = await open_page(runtime, page, fetched.records, self._on_gap, self._request.decode, self._filter)
+            await report_page(runtime, page, self._on_gap, self._filter)
+            records = fetched.records
             if suggests_backlog(records, self._request.max_records, self._request.max_bytes):
                 await self._fetch_ahead(page.cursor)
             # If matches are rare, a saved cursor would otherwise fall behind the topic's retention.

@@ -14,12 +14,6 @@ from connectrpc.code import Code
 from .v1.common_pb import ErrorDetail, Reason
 from .v1.produce_pb import ProduceError
 
-# The feature level of tombstones and conditional appends.
-STATE_LEVEL = 11
-# The feature level of named partitions, and of tombstones without a key.
-PLACE_LEVEL = 16
-TRANSACTION_LEVEL = 19
-
 _KNOWN_REASONS = frozenset(Reason)
 _TEMPORARY_REASONS = {
     Reason.UNAVAILABLE,
@@ -120,12 +114,6 @@ class ConditionFailedError(MalachiError):
     def last_is_tombstone(self) -> bool:
         """Whether the key is deleted. Passing `last_id` writes it again."""
         return self.metadata.get("last_is_tombstone") == "true"
-
-
-def needs_level(level: int, feature: str) -> MalachiError:
-    advice = f"upgrade the brokers, and run malachi cluster level {level}"
-    message = f"{feature} need feature level {level}: {advice}"
-    return MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.CONFLICT)
 
 
 def invalid(message: str) -> MalachiError:

@@ -23,8 +23,8 @@ from .v1.fetch_pb import (
 _GET_CURSOR = method("FetchService", "GetCursor", GetCursorRequest, GetCursorResponse)
 _READ_LAST = method("FetchService", "ReadLast", ReadLastRequest, ReadLastResponse)
 
-# The page size for a broker that ignores filters.
-_MAX_COUNT = 1000
+# The broker's default number of records in a page.
+_DEFAULT_RECORDS = 1000
 
 type OnGap = Callable[[Gap], object] | None
 
@@ -36,18 +36,11 @@ async def get_cursor(
     return (await connection.call(_GET_CURSOR, request, cancel=cancel)).cursor
 
 
-async def open_page(
-    runtime: Runtime,
-    page: FetchResponse | ReadLastResponse,
-    records: list[Record],
-    on_gap: OnGap,
-    decode: bool,
-    filter: Filter | None = None,
-) -> list[Record]:
-    """Report the gaps of a page with the DATA encoding, and return its matching records."""
-    if decode and page.decoding is None and (records or page.has_field("scanned_bytes")):
-        raise MalachiError(Code.UNIMPLEMENTED, "the broker has ignored decode: upgrade it to 0.5.0 or later")
-    if filter and filter._contains and page.decoding and page.decoding.failed and not filter._has_warned:
+async def report_page(
+    runtime: Runtime, page: FetchResponse | ReadLastResponse, on_gap: OnGap, filter: Filter | None = None
+) -> None:
+    """Report the gaps of a page, and records that a search could not decode."""
+    if filter and filter._wire.contains and page.decoding and page.decoding.failed and not filter._has_warned:
         filter._has_warned = True
         logger.warning("the search can miss records that cannot be decoded: %s", page.decoding.reason)
     for gap in page.gaps:
@@ -59,14 +52,11 @@ async def open_page(
             logger.warning("compaction removed unread tombstones: rebuild the consumer's state")
         elif not gap.has_field("offsets"):  # only a lookup in Kafka partitions reports such a trim
             logger.warning("a newer record of the key may have been trimmed from range %s", gap.range)
-    if filter and not page.has_field("scanned_bytes"):  # older brokers ignore the filter
-        return [record for record in records if filter._matches(record)]
-    return records
 
 
 def suggests_backlog(records: list[Record], max_records: int, max_bytes: int) -> bool:
     """Report whether a page is about full. A limit of 0 is the broker's default."""
-    if len(records) >= (max_records or _MAX_COUNT):
+    if len(records) >= (max_records or _DEFAULT_RECORDS):
         return True
     # An estimate, because reading every value would cost more than it saves.
     return bool(records) and 2 * len(records) * len(records[-1].value) >= (max_bytes or 1 << 20)
@@ -79,8 +69,6 @@ async def find_last(
     check_type("topic", topic, str, "a string")
     check_callbacks(on_gap=on_gap)
     by_key = filter_by_key(key)
-    if connection.needs_discovery:
-        await get_cursor(connection, topic, None, cancel)
     request = ReadLastRequest(topic=topic, count=1, filter=by_key._wire, encoding=Encoding.DATA, decode=decode)
     while True:
         page = await connection.call(_READ_LAST, request, cancel=cancel)
@@ -90,12 +78,11 @@ async def find_last(
         if fail_on_gap and any(gap.kind == Gap.Kind.TRIMMED for gap in page.gaps):
             message = "the key's last record may have been trimmed: omit fail_on_gap to get an older one"
             raise MalachiError(Code.DATA_LOSS, message, reason=Reason.DATA_TRIMMED)
-        found = [Record(record) for record in page.records]
-        if records := await open_page(connection.runtime, page, found, on_gap, decode, by_key):
-            return records[-1]
+        await report_page(connection.runtime, page, on_gap)
+        if page.records:
+            return Record(page.records[-1])
         if not page.has_older:
             return None
         if page.start_cursor == request.before:
             raise MalachiError(Code.UNAVAILABLE, "the lookup is incomplete, because the broker made no progress: retry")
         request.before = page.start_cursor
-        request.count = 1 if page.has_field("scanned_bytes") else _MAX_COUNT

@@ -17,7 +17,7 @@ from ._codec import FetchedPage
 from ._connection import GET_ROUTES, method
 from ._consumer import Start, start_position
 from ._errors import MalachiError, check_callbacks, check_count, check_range, check_type, invalid
-from ._fetch import get_cursor, open_page, suggests_backlog
+from ._fetch import get_cursor, report_page, suggests_backlog
 from ._member import Config, Page, Shape, Step
 from ._membership import Membership, locate_records
 from ._process import check_fork, reset_after_fork
@@ -233,7 +233,7 @@ class BaseGroupConsumer:
             await workers.wait_for_change(seconds, self._cancel_or_stop)
 
     async def _perform(self, step: Step, current: Membership, shape: Shape) -> None:
-        cancel = self._cancel if current.state.must_finish_page else self._cancel_or_stop
+        cancel = self._cancel_or_stop
         match step:
             case Step.POLL:
                 await self._poll(current, shape)
@@ -269,11 +269,11 @@ class BaseGroupConsumer:
         fetched = polled.page or FetchedPage(FetchResponse(cursor=request.cursor), [])
         response, page = polled.message, fetched.message
         self._idle_polls = self._idle_polls + 1 if page.cursor == request.cursor else 0
-        records = await open_page(self._runtime, page, fetched.records, self._on_gap, self._template.decode)
+        await report_page(self._runtime, page, self._on_gap)
+        records = fetched.records
         last = self._exit_at_end and bool(page.at_tail) and not (response.assignment and response.assignment.coming)
         accepted = Page(page.cursor, records, locate_records(fetched), bool(page.gaps), response.split_pending, last)
         accepted.generation = response.assignment.generation if response.assignment else 0
-        accepted.can_interleave = response.can_interleave
         with current.lock:
             state.accept_page(request, response.member, accepted, current.now())
         if not request.member:

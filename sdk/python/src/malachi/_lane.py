@@ -150,7 +150,7 @@ class Lane[T, F: Fault]:
         batch.deadline = now + self._timeout
 
     def next(self, now: float, *, pipelines: bool = False) -> Send[T] | Expire[T] | Wait | None:
-        """Return the next step, once the last has finished. `pipelines` needs feature level 21."""
+        """Return the next step, once the last has finished."""
         if not self._batches:
             return None
         batch = self._batches[0]
@@ -197,13 +197,8 @@ class Lane[T, F: Fault]:
         else:
             self._credit = min(self._credit, 0)
 
-    def finish(
-        self, faults: Sequence[F | None], now: float, evidence: Evidence, *, idempotent: bool
-    ) -> list[Outcome[T, F]]:
-        """Take the fault of each item of the last request, and return the final outcomes.
-
-        `idempotent` says whether the broker deduplicates that request. Once true, it stays true.
-        """
+    def finish(self, faults: Sequence[F | None], now: float, evidence: Evidence) -> list[Outcome[T, F]]:
+        """Take the fault of each item of the last request, and return the final outcomes."""
         batch = self._batches[0]
         after, batch.after = batch.after, None
         if after is not None:
@@ -231,19 +226,11 @@ class Lane[T, F: Fault]:
                 delay = max(delay, fault.retry_delay)
         if now < batch.deadline and (dropped := batch.drop_invalid(evidence.invalid)):
             return dropped
-
-        def may_resend(entry: Outcome[T, F]) -> bool:
-            return entry.fault is not None and entry.fault.temporary and (idempotent or not entry.unknown)
-
         batch.resend_at = min(now + delay, batch.deadline)
-        if not any(map(may_resend, batch.entries)) or now >= batch.deadline:
+        if not any(e.fault and e.fault.temporary for e in batch.entries) or now >= batch.deadline:
             self._batches.popleft()
             return batch.entries
-        if idempotent:  # the broker recognizes a resend only if it is unchanged
-            return []
-        final = [entry for entry in batch.entries if not may_resend(entry)]
-        batch.entries = [entry for entry in batch.entries if may_resend(entry)]
-        return final
+        return []  # the broker recognizes a resend only if it is unchanged
 
     def abort(self, fault: F) -> list[Outcome[T, F]]:
         """Fail all remaining items, once the last step has finished."""

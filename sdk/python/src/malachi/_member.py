@@ -16,7 +16,7 @@ import enum
 import math
 from dataclasses import dataclass, field, replace
 
-from ._scheduler import KEYSPACE, Scheduler, Slice, Task, interleave, overlaps
+from ._scheduler import Scheduler, Slice, Task, interleave, overlaps
 from ._search import CrashSearch, Precaution
 
 type Place = tuple[Slice, int]
@@ -64,8 +64,6 @@ class Mark:
     cursor: str = ""  # the start of a page
     offsets: dict[Slice, int] = field(default_factory=dict)  # of the ranges that advanced in it
     fetched: str = ""  # the end of that page, if there are offsets
-    # Records after this position are consumed, but the broker did not say where they are stored.
-    short: bool = False
 
     def copy(self) -> Mark:
         return replace(self, offsets=dict(self.offsets))
@@ -98,12 +96,11 @@ class Assignment:
 class Page[T]:
     cursor: str
     records: list[T]
-    places: list[Place]  # of each record; empty from older brokers
+    places: list[Place]  # of each record; each range has only one slice
     has_gaps: bool = False
     split_pending: bool = False  # a commit would let the group assign new ranges
     last: bool = False  # the member has read everything that it was asked to read
     generation: int = 0  # of the assignment in the same response
-    can_interleave: bool = False  # each range has only one slice in `places`
     done: int = 0
 
 
@@ -126,7 +123,7 @@ class Progress:
         if self.next_page:
             return Mark(self.next_page)
         mark.offsets.update(self.step.offsets)
-        mark.fetched, mark.short = self.step.fetched, self.step.short
+        mark.fetched = self.step.fetched
         return mark
 
 
@@ -144,7 +141,6 @@ class Member[T]:
         self._batch: _Batch[T] | None = None
         self._pending = 0  # records that are delivered and not processed
         self.tasks: Scheduler[Progress] = Scheduler(1)
-        self._divisible = True  # the broker can commit a part of a page
         self._tasks_are_last = False  # the latest page was the last, but tasks were unfinished
         self._processed = Mark()
         self._flushed = Mark()
@@ -170,7 +166,7 @@ class Member[T]:
             self._plan_tasks(stopping)
             if stopping and self.tasks.window:
                 return Step.STOP if self.tasks.backing_off else Step.AWAIT_TASKS
-        if stopping and (self.lost or not self.must_finish_page):
+        if stopping:
             return Step.STOP
         if self.lost:
             return Step.REJOIN
@@ -203,7 +199,7 @@ class Member[T]:
 
     def _plan_tasks(self, stopping: bool) -> None:
         a = self._assignment
-        self.tasks.plan(a.generation, a.owned, a.releasable, drain=self._divisible and (stopping or self._must_drain))
+        self.tasks.plan(a.generation, a.owned, a.releasable, drain=stopping or self._must_drain)
         self._advance_past_tasks()
         if self.tasks.must_rewind:
             self.mark_flushed()  # a concurrent member buffers no output
@@ -229,7 +225,7 @@ class Member[T]:
         if self._at_end:
             return Step.STOP
         # Only undelivered records keep a revoked range here.
-        can_release = self._holds_revoked and self._page and not self._unflushed and not self._processed.short
+        can_release = self._holds_revoked and self._page and not self._unflushed
         if self._resuming or (can_release and not self.tasks.window):
             return Step.REWIND
         # Before a merge, the others need the rest of the page processed anyway.
@@ -273,8 +269,8 @@ class Member[T]:
             # After its tasks, the member polls again, because it may have got other ranges.
             self._at_end = page.last and not self.tasks.window
             self._finish_page()
-        elif self.tasks.limit > 1 and page.can_interleave and page.places:
-            order = interleave([where for where, _ in page.places])
+        elif self.tasks.limit > 1:
+            order = interleave([where for (where, _), _ in zip(page.places, page.records, strict=True)])
             page.records, page.places = [page.records[i] for i in order], [page.places[i] for i in order]
 
     def _finish_page(self) -> None:
@@ -293,7 +289,7 @@ class Member[T]:
     def _advance(self, mark: Mark, page: Page[T], count: int) -> None:
         """Move a mark past the next records of the page."""
         mark.offsets.update(page.places[page.done : page.done + count])
-        mark.fetched, mark.short = page.cursor if mark.offsets else "", not page.places
+        mark.fetched = page.cursor if mark.offsets else ""
         page.done += count
         if page.done >= len(page.records):
             self._finish_page()
@@ -330,8 +326,7 @@ class Member[T]:
         """
         progress, self._pending = Progress(), 0
         if page := self._page:
-            self._divisible = bool(page.places)
-            where = page.places[page.done][0] if page.places else KEYSPACE
+            where = page.places[page.done][0]
             self.tasks.add(Task(progress, where, key, size, job), page.generation)
             self._advance(progress.step, page, 1)
 
@@ -376,17 +371,11 @@ class Member[T]:
             return None
         if self._urgent or self._config.manual or now >= self._commit_at or not self.holds_lease(now):
             return None
-        self._unflushed, mark.short = True, not page.places
-        if page.places:
-            where, end = page.places[page.done]
-            mark.offsets[where], mark.fetched = end, page.cursor
+        self._unflushed = True
+        where, end = page.places[page.done]
+        mark.offsets[where], mark.fetched = end, page.cursor
         page.done += 1
         return [page.records[page.done]]
-
-    @property
-    def must_finish_page(self) -> bool:
-        """Whether stopping now would repeat records, because the broker commits only pages."""
-        return self._processed.short
 
     @property
     def needs_flush(self) -> bool:
@@ -418,7 +407,7 @@ class Member[T]:
     def rewind(self) -> None:
         """Continue at the flushed position."""
         self._fetched = ""
-        self._processed = replace(self._flushed.copy(), short=False)
+        self._processed = self._flushed.copy()
         self._page = self._batch = None
         self.tasks = Scheduler(self.tasks.limit)
         self._pending = 0
@@ -443,7 +432,7 @@ class Member[T]:
 
     def next_precaution(self, appended: float, now: float) -> Precaution | None:
         """Call it once for each delivered record, if the member has a dead-letter topic."""
-        if not self._page or not self._page.places:
+        if not self._page:
             return None
         where, _ = self._page.places[self._page.done]
         return self.search.next(where, appended, now, concurrent=self.tasks.limit > 1)

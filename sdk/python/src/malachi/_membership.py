@@ -228,12 +228,10 @@ def _decode_slice(where: KeySlice | None) -> Slice:
 def _decode_assignment(a: pb.Assignment) -> Assignment:
     ranges = {_decode_slice(r.slice): r for r in a.ranges}
     revoked = frozenset(where for where, r in ranges.items() if r.leaving)
-    # Brokers before 0.7.0 do not say which range is interrupted.
-    suspects_all = a.interrupted and not any(r.interrupted for r in a.ranges)
     suspects = {
         where: r.interrupt_time.to_datetime().timestamp() if r.interrupt_time else math.inf
         for where, r in ranges.items()
-        if r.interrupted or suspects_all
+        if r.interrupted
     }
     releasable = revoked if a.can_release else frozenset()
     return Assignment(a.version, a.generation, bool(revoked), a.commit_wanted, frozenset(ranges), releasable, suspects)

@@ -20,17 +20,7 @@ from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
 from ._codec import ProduceBatch
 from ._compression import Compressor
 from ._connection import GET_ROUTES, method
-from ._errors import (
-    PLACE_LEVEL,
-    STATE_LEVEL,
-    MalachiError,
-    canceled,
-    check_count,
-    check_range,
-    from_produce_error,
-    invalid,
-    needs_level,
-)
+from ._errors import MalachiError, canceled, check_count, check_range, from_produce_error, invalid
 from ._lane import Evidence, Expire, Lane, Outcome, Send, Wait
 from ._process import call_at_exit, check_fork, reset_after_fork
 from ._records import NO_VALUE, Data, Headers, OutgoingRecord, encode_record, find_refusal, logger
@@ -42,10 +32,6 @@ from .v1.produce_pb import GetRoutesRequest, ProduceRequest, ProduceResponse
 
 _PRODUCE = method("ProduceService", "Produce", ProduceBatch, ProduceResponse)
 
-# From this feature level, every broker deduplicates by producer and sequence.
-_IDEMPOTENT_LEVEL = 6
-# From this one, every broker keeps the order of a lane's concurrent requests.
-_PIPELINE_LEVEL = 21
 _ROUTES_MAX_AGE = 60
 
 type OnResult = Callable[[MalachiError | None], object]
@@ -67,7 +53,7 @@ class _Attempt:
     def __init__(self, step: Send[_Pending]) -> None:
         self.step = step
         self.faults: list[MalachiError | None] = [canceled(outcome_unknown=True)] * len(step.items)
-        self.idempotent = self.done = False
+        self.done = False
         self.evidence = Evidence()
 
 
@@ -138,7 +124,6 @@ class BaseProducer:
         self._max_batch_bytes = max_batch_bytes
         self._max_buffered_bytes = max_buffered_bytes
         self._compressor = Compressor(self._runtime) if compress else None
-        self._level = -1  # until it is known
         self._record_limit = 0  # of the topic, as last reported
         self._routes_expire_at = 0.0
         self._closed = False
@@ -389,15 +374,15 @@ class BaseProducer:
             with self._changed.lock:
                 track.flights.pop(step.sequence, None)
                 faults, now = attempt.faults, clock.monotonic()
-                outcomes = track.lane.finish(faults, now, attempt.evidence, idempotent=attempt.idempotent)
+                outcomes = track.lane.finish(faults, now, attempt.evidence)
             if len(outcomes) < len(faults) and (fault := next((f for f in faults if f and f.temporary), None)):
                 self._connection.report_retry(f"a write to topic {self._topic}", step.opened_at, fault)
             self._settle(track, outcomes)
 
     @property
     def _pipelines(self) -> bool:
-        """It never becomes false again. With a zone, each response chooses the next sequence."""
-        return self._level >= _PIPELINE_LEVEL and not self._connection.zone
+        """With a zone, each response chooses the next sequence."""
+        return not self._connection.zone
 
     async def _await_flight(self, track: _Track, oldest: _Attempt) -> None:
         """Wait for a request in the background, and meanwhile send later ones."""
@@ -426,23 +411,17 @@ class BaseProducer:
 
     async def _request(self, track: _Track, attempt: _Attempt) -> None:
         step, faults, broker = attempt.step, attempt.faults, 0
-        count, idempotent, started = len(faults), False, clock.monotonic()
+        count, started = len(faults), clock.monotonic()
         try:
-            # An older broker would store a tombstone as an empty value, and ignore a partition.
-            needed = max(_level_of(p.record) for p in step.items) if self._level < PLACE_LEVEL else 0
-            if (level := await self._read_level(needed)) < needed:
-                feature = "a tombstone" if needed == STATE_LEVEL else "a named partition or a tombstone without a key"
-                raise needs_level(needed, f"batches with {feature}")
-            idempotent = level >= _IDEMPOTENT_LEVEL
+            await self._refresh_routes()
             request = ProduceRequest(topic=self._topic, allow_partial=True)
-            if idempotent:
-                request.producer, request.sequence = track.producer, step.sequence + track.skipped
+            request.producer, request.sequence = track.producer, step.sequence + track.skipped
             if step.after is not None:
                 request.after_sequence = step.after and step.after + track.skipped
                 request.broker = step.broker
             batch = ProduceBatch(request, [p.record for p in step.items])
             response = await self._connection.call(
-                _PRODUCE, batch, retry_timeout=0, at_most_once=True, compressor=self._compressor
+                _PRODUCE, batch, retry_timeout=0, at_most_once=True, compressor=self._compressor, topic=self._topic
             )
             faults = _errors_by_record(response, count)
             broker = response.results[0].broker
@@ -468,27 +447,23 @@ class BaseProducer:
                 invalid=_list_invalid(faults),
             )
             with self._changed.lock:
-                attempt.faults, attempt.idempotent, attempt.evidence = faults, idempotent, evidence
+                attempt.faults, attempt.evidence = faults, evidence
                 attempt.done = True
                 if step.after is not None:
                     self._changed.notify()
 
-    async def _read_level(self, needed: int) -> int:
-        """Return the cluster's feature level, which never decreases, and discover brokers."""
+    async def _refresh_routes(self) -> None:
+        """Discover new brokers and the topic's limit, if they may have changed."""
         with self._changed.lock:
-            if self._level >= needed and clock.monotonic() < self._routes_expire_at:
-                return self._level
+            if clock.monotonic() < self._routes_expire_at:
+                return
             self._routes_expire_at = clock.monotonic() + _ROUTES_MAX_AGE
         try:
             routes = await self._connection.call(GET_ROUTES, GetRoutesRequest(topic=self._topic), retry_timeout=0)
         except MalachiError:
-            if self._level < needed:
-                raise
-            return self._level
+            return  # the write reports the failure, if it matters
         with self._changed.lock:
-            self._level = max(self._level, routes.level)
             self._record_limit = routes.record_max_bytes
-            return self._level
 
     def _settle(self, track: _Track, outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
         unobserved = []
@@ -558,13 +533,12 @@ class Producer(BaseProducer):
     ) -> None:
         """Write a record, and return when it is durable. Strings are stored as UTF-8.
 
-        A `tombstone` marks the key as deleted. It has no value, and needs feature level 11. Without
-        a key, it is a null value that deletes nothing, and needs level 16.
+        A `tombstone` marks the key as deleted. It has no value. Without a key, it is a null value
+        that deletes nothing.
 
         `to_partition` is the Kafka partition to write to, instead of the one that the topic's
         partitioner chooses. A tombstone then deletes its key only there. Records that name the same
-        partition keep their order, but have none relative to those that name no partition. It needs
-        feature level 16.
+        partition keep their order, but have none relative to those that name no partition.
 
         Setting `cancel` ends only the wait: a buffered record is still sent, as by `enqueue`.
         """
@@ -676,13 +650,6 @@ def _call_back(callback: OnResult, error: MalachiError | None) -> None:
         callback(error)
     except BaseException:  # even SystemExit would end only this worker
         logger.exception("on_result raised an exception")
-
-
-def _level_of(record: OutgoingRecord) -> int:
-    """Return the feature level that a record needs, or 0."""
-    if record.to_partition is not None or (record.tombstone and record.key is None):
-        return PLACE_LEVEL
-    return STATE_LEVEL if record.tombstone else 0
 
 
 def _list_invalid(faults: list[MalachiError | None]) -> frozenset[int]:

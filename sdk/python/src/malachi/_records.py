@@ -222,7 +222,7 @@ def describe_excess(record: OutgoingRecord, size: int) -> str:
 
 
 def find_refusal(record: OutgoingRecord, size: int, topic_limit: int) -> MalachiError | None:
-    """Return why a topic refuses a large record. Brokers before 0.6.0 report a limit of 0."""
+    """Return why a topic refuses a large record. A limit of 0 means that it is not known yet."""
     excess = describe_excess(record, size)
     if not excess:
         return None

@@ -12,8 +12,8 @@ from connectrpc.code import Code
 
 from ._codec import to_message
 from ._conditional import NewRecord
-from ._connection import GET_ROUTES, Connection, method
-from ._errors import TRANSACTION_LEVEL, MalachiError, check_type, invalid, needs_level
+from ._connection import Connection, method
+from ._errors import MalachiError, check_type, invalid
 from ._process import check_fork, reset_after_fork
 from ._records import NO_VALUE, Data, Headers, OutgoingRecord, Record, encode_dead_letter, encode_record
 from ._runtime import run
@@ -22,7 +22,6 @@ from ._wait import Cancel, When, raise_if_canceled
 from .v1 import common_pb
 from .v1 import transaction_pb as pb
 from .v1.common_pb import Reason
-from .v1.produce_pb import GetRoutesRequest
 
 _TRANSACT = method("TransactionService", "Transact", pb.TransactRequest, pb.TransactResponse)
 _GET_TRANSACTION = method("TransactionService", "GetTransaction", pb.GetTransactionRequest, pb.GetTransactionResponse)
@@ -142,8 +141,6 @@ class Transactor:
         _check_limit(sum(map(len, out._topics.values())), 65_536, "records", advice)
         if out._bytes > _MAX_BYTES // 2:  # the exact size costs a second encoding
             _check_limit(len(request.to_binary()), _MAX_BYTES, "bytes", advice)
-        if self._connection.needs_discovery and writes:
-            await self._connection.call(GET_ROUTES, GetRoutesRequest(topic=writes[0].topic), cancel=cancel)
         await self._send(request, cancel)
         stamp.sequence += 1
         if not named:
@@ -164,21 +161,19 @@ class Transactor:
 
         ended = When(lambda: is_late() or bool(cancel and cancel.is_set()))
         try:
-            response = await self._connection.call(_TRANSACT, request, cancel=ended, on_unknown=on_unknown)
+            topic = request.writes[0].topic if request.writes else ""
+            response = await self._connection.call(_TRANSACT, request, cancel=ended, on_unknown=on_unknown, topic=topic)
         except MalachiError as error:
             if error.code == Code.CANCELED and is_late():
                 message = "it is too late to retry the transaction without duplicates"
                 raise MalachiError(Code.DEADLINE_EXCEEDED, message, outcome_unknown=True) from None
             # A refusal settles nothing, because an earlier attempt can still be in progress.
-            raise _explain(error).with_outcome(unknown=unknown) from error.__cause__
+            raise error.with_outcome(unknown=unknown) from error.__cause__
         self._connection.report_warning(response.warning)
 
     async def read_stamp(self, name: str, cancel: Cancel | None) -> _Stamp:
         check_type("name", name, str, "a string")
-        try:
-            response = await self._connection.call(_GET_TRANSACTION, pb.GetTransactionRequest(id=name), cancel=cancel)
-        except MalachiError as error:
-            raise _explain(error) from error.__cause__
+        response = await self._connection.call(_GET_TRANSACTION, pb.GetTransactionRequest(id=name), cancel=cancel)
         return _Stamp(name, response.transaction.sequence if response.transaction else 0)
 
 
@@ -235,10 +230,6 @@ class AsyncNamedProducer(BaseNamedProducer):
     async def transact(self, writes: Writes) -> None:
         """Commit the next transaction. If it is canceled, the outcome is unknown."""
         await self._transact(writes, None)
-
-
-def _explain(error: MalachiError) -> MalachiError:
-    return needs_level(TRANSACTION_LEVEL, "transactions") if error.code == Code.UNIMPLEMENTED else error
 
 
 def _check_limit(actual: int, limit: int, unit: str, advice: str) -> None:
