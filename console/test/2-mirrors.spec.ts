@@ -95,7 +95,7 @@ test("a mirror with 2,048 partitions shows a late stop and a missing copier", as
   await cluster.admin.deleteTopic({ name: mirror.topic });
 });
 
-test("other topics do not call the mirror service, which older brokers lack", async ({ ui, page, cluster }) => {
+test("other topics do not call the mirror service", async ({ ui, page, cluster }) => {
   const calls: string[] = [];
   page.on("request", (request) => request.url().includes("MirrorService") && calls.push(request.url()));
   await cluster.addTopic("unmirrored");

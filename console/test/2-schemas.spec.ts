@@ -312,17 +312,3 @@ test("versions are checked, registered and compared with only the subject grant"
   await ui.go(`/schemas/ids/${id}`);
   await expect(page.getByRole("alert")).toContainText("no grant");
 });
-
-test("a broker without a registry still shows, finds and takes records", async ({ ui, page, cluster }) => {
-  await cluster.addTopic("avro.none");
-  await page.route(/SchemaService|\/registry\//, (route) => route.fulfill({ status: 404, body: "404 page not found" }));
-  await ui.open("/topics/avro.none?key=k");
-  await ui.button("Produce").click();
-  await ui.dialog.getByLabel("Key").fill("k");
-  await ui.dialog.getByRole("button", { name: "Produce" }).click();
-  await ui.button("Done").click();
-  await expect(ui.records).toHaveCount(1);
-  await expect(page.locator(".notice")).toHaveCount(0);
-  await ui.go("/schemas");
-  await expect(page.getByRole("alert")).toContainText("no schema registry");
-});

@@ -57,7 +57,7 @@ export function Acls({ users }: { users: User[] | undefined }): ReactNode {
   const owned = users && new Set(users.flatMap((u) => aclsIn(u).map((a) => a.principal)));
   const lacksUser = (a: Acl): boolean =>
     owned?.has(a.principal) === false && !principalsWithoutUser.includes(a.principal);
-  const isUnused = query.isPending || query.data?.length === 0 || hasCode(query.error, Code.Unimplemented);
+  const isUnused = query.isPending || query.data?.length === 0;
   return (
     <>
       {!isUnused && (

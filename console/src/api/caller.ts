@@ -25,9 +25,8 @@ export class Caller {
     return !this.signedIn && !this.can("SEE_TOPIC") && !this.can("SEE_SCHEMAS");
   }
 
-  /** An older broker, as during an upgrade, reports no permissions. It still refuses what is not allowed. */
   can(action: Action): boolean {
-    return !this.isPending && (this.me.permissions?.allowed.includes(Permissions_Action[action]) ?? true);
+    return !this.isPending && (this.me.permissions?.allowed.includes(Permissions_Action[action]) ?? false);
   }
 }
 

@@ -74,7 +74,7 @@ export const policiesQuery = queryOptions({
     ),
 });
 
-/** Returns a function that finds the name of a broker. Behind a load balancer, an older broker can omit it. */
+/** Returns a function that finds the name of a broker. */
 export function nameBrokers(brokers: readonly Broker[] = []): (id: string) => string {
   return (id) => brokers.find((b) => b.id === id)?.name || id;
 }

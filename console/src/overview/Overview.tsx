@@ -124,7 +124,7 @@ function BackupNotices({ tiering }: { tiering: GetTieringStatusResponse }): Reac
 }
 
 function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterStatusResponse }): ReactNode {
-  if (!redundancy) return null; // an older version
+  if (!redundancy) return null;
   const parts = [describeTolerated("broker", redundancy.brokers, nameBrokers(brokers))];
   if (redundancy.zones.length > 0) parts.push(describeTolerated("zone", redundancy.zones));
   if (redundancy.laggingSegments > 0n) parts.push("after a failure, writes would pause while followers catch up");

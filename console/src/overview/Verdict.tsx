@@ -59,7 +59,7 @@ export function Verdict({ query }: { query: Query }): ReactNode {
           </>
         ) : (
           <>
-            <p className="summary">{query.data.health?.summary ?? "This broker is too old to assess health."}</p>
+            <p className="summary">{query.data.health?.summary}</p>
             <ul>
               {query.data.health?.causes.map((cause, i) => (
                 <Cause key={`${i}${cause.alert}`} cause={cause} />

@@ -21,8 +21,7 @@ async function startErasure(topic: string, uid: string, field: Fields): Promise<
     return compaction.eraseKey({ ...request, ...search }, scanning);
   }
   const { forms, warnings } = await compaction.eraseKey({ ...request, key, dryRun: true }, slow);
-  if (!forms[0]) throw new Error("Nothing was erased, because the broker is older than this console.");
-  const { keySchemaHeader } = forms[0];
+  const keySchemaHeader = forms[0]?.keySchemaHeader ?? new Uint8Array();
   return { ...(await compaction.eraseKey({ ...request, key, keySchemaHeader }, slow)), warnings };
 }
 

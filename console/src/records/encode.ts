@@ -10,18 +10,13 @@ import { isJson } from "./payload";
 /** A registry that is down must not block work with plain records for long. */
 const lookupMs = 3000;
 
-/** Older brokers have no SchemaService. */
-function isAbsent(error: unknown): boolean {
-  return hasCode(error, Code.NotFound) || hasCode(error, Code.Unimplemented);
-}
-
 /** The data is null if the subject does not exist. It is read once, so an open form does not change. */
 export function useLatestSchema(subject: string): UseQueryResult<GetSchemaResponse | null> {
   return useQuery({
     queryKey: ["latest schema", subject],
     queryFn: ({ signal }) =>
       schemas.getSchema({ schema: { subject } }, { signal, timeoutMs: lookupMs }).catch((error: unknown) => {
-        if (isAbsent(error)) return null;
+        if (hasCode(error, Code.NotFound)) return null;
         throw error;
       }),
     staleTime: "static",

@@ -4,7 +4,7 @@ import { Encoding } from "@malachilog/client/v1/common_pb";
 import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
 import type { Search } from "./filter";
-import { hasEncodedKeys, requireMatchedKeys } from "./keys";
+import { hasEncodedKeys } from "./keys";
 import { convertRecord, findTimestamp, getCursor, readBetween, sleep, type ShownRecord } from "./read";
 
 /** What the page keeps in memory. */
@@ -232,8 +232,7 @@ export class Feed {
 
   /** Accounts for a page, and returns its matches. */
   #select(page: FetchResponse | ReadLastResponse, records = page.records.map(convertRecord)): Row[] {
-    if (this.state.decodesKeys) requireMatchedKeys(page);
-    const matches = records.filter((r) => this.#query.search?.matches(r, page.scannedBytes !== undefined) ?? true);
+    const matches = records.filter((r) => this.#query.search?.matches(r) ?? true);
     const sifted = matches.length < records.length;
     if (sifted) this.#pageRecords = siftedRecords;
     const scannedBytes = this.state.scannedBytes + Number(page.scannedBytes ?? valueBytesOf(records));

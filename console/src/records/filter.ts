@@ -18,8 +18,8 @@ export interface Search {
   filter: Filter;
   /** The whole key as typed, unless it is in hex. It can stand for a key that has a schema. */
   keyText: string | undefined;
-  /** Checks what the broker has not. One of version 0.3.0 or earlier checks nothing. */
-  matches: (record: ConsumerRecord, brokerFiltered: boolean) => boolean;
+  /** Checks the rest of the text, if the broker has looked for only a part. */
+  matches: (record: ConsumerRecord) => boolean;
 }
 
 const hexKey = /^0x( [0-9a-f]{2})*$/;
@@ -72,10 +72,6 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
   const [typed, unescaped] = [compile(parts), compile(parts.map(unescapeJson))];
   const hasText = (stored: string): boolean =>
     typed.test(stored) || [typed, unescaped].some((pattern) => pattern.test(unescapeJson(stored)));
-  const hasKeyAndHeader = (r: ConsumerRecord): boolean =>
-    (!key || equals(r.key, key)) &&
-    (!prefix || equals(r.key?.subarray(0, prefix.length), prefix)) &&
-    (!header || r.headers.some((h) => h.key === name && (!value || equals(h.value, value))));
 
   const payload = (value: Uint8Array | undefined) => value && ({ form: { case: "data", value } } as const);
   return {
@@ -86,17 +82,10 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
       ...(rarest && { contains: payload(encode(rarest)), unescapeJson: true }),
     }),
     keyText: key && !isHexKey(typedKey) ? typedKey : undefined,
-    // A broker that decodes keys also filters, so only stored keys are compared here.
-    matches: (r, brokerFiltered) =>
-      (brokerFiltered || hasKeyAndHeader(r)) &&
-      (!text || (brokerFiltered && rarest === text) || hasText(lenient.decode(r.value))),
+    matches: (r) => rarest === text || hasText(lenient.decode(r.value)),
   };
 }
 
 function unescapeJson(text: string): string {
   return text.replace(escapes, (sequence) => JSON.parse(`"${sequence}"`) as string);
-}
-
-function equals(bytes: Uint8Array | undefined, wanted: Uint8Array): boolean {
-  return bytes?.length === wanted.length && bytes.every((byte, i) => byte === wanted[i]);
 }

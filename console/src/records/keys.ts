@@ -1,9 +1,7 @@
 // Asks the broker about keys that have a schema.
-import { Code } from "@malachilog/client";
 import { KeyProblem_Kind } from "@malachilog/client/v1/common_pb";
-import { type ReadLastResponse, ResolveKeyRequest_Purpose as Purpose } from "@malachilog/client/v1/fetch_pb";
+import { ResolveKeyRequest_Purpose as Purpose } from "@malachilog/client/v1/fetch_pb";
 import { fetcher } from "../api/client";
-import { hasCode } from "../api/queries";
 import { encodeKey } from "./encode";
 import { isHexKey } from "./filter";
 
@@ -12,21 +10,11 @@ export const scanning = { timeoutMs: 3_600_000 };
 
 type Warn = (text: string) => void;
 
-/** Reports whether a filter should compare decoded keys. That is only slower if an older broker cannot tell. */
+/** Reports whether a filter should compare decoded keys. */
 export async function hasEncodedKeys(topic: string, warn: Warn): Promise<boolean> {
-  try {
-    const found = await fetcher.resolveKey({ topic, purpose: Purpose.PROBE });
-    for (const { text } of found.warnings) warn(text);
-    return found.hasEncodedKeys && !found.warnings.some((w) => w.kind === KeyProblem_Kind.LIMITED);
-  } catch (error) {
-    if (hasCode(error, Code.Unimplemented)) return true;
-    throw error;
-  }
-}
-
-/** An older broker ignores a decoded key, and returns the records of all keys. */
-export function requireMatchedKeys({ decoding }: Pick<ReadLastResponse, "decoding">): void {
-  if (!decoding?.matchedKeys) throw new Error("This broker cannot compare decoded keys. Enter the key's bytes in hex.");
+  const found = await fetcher.resolveKey({ topic, purpose: Purpose.PROBE });
+  for (const { text } of found.warnings) warn(text);
+  return found.hasEncodedKeys && !found.warnings.some((w) => w.kind === KeyProblem_Kind.LIMITED);
 }
 
 /** Returns the forms that need a tombstone. A subject other than the topic's own names one encoding. */

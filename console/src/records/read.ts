@@ -38,9 +38,7 @@ export function sleep(ms: number): Promise<void> {
 
 /** Returns the cursor of the first records whose own timestamp, in milliseconds, is not earlier. */
 export async function findTimestamp(topic: string, time: number, signal: AbortSignal): Promise<string> {
-  const found = await fetcher.getCursor({ topic, timestamp: timestampFromMs(time) }, { signal });
-  if (!found.byTimestamp) throw new Error("This broker cannot search by timestamp. Upgrade it to 0.6.0.");
-  return found.cursor;
+  return (await fetcher.getCursor({ topic, timestamp: timestampFromMs(time) }, { signal })).cursor;
 }
 
 /** Returns the cursor of an end of the topic, or of an append time in milliseconds. */

@@ -41,9 +41,6 @@ async function call<T>(path: string, signal: AbortSignal | undefined, body?: Dra
   });
   if (response.ok) return (await response.json()) as T;
   const failure = (await response.json().catch(() => ({}))) as { error_code?: number; message?: string };
-  if (response.status === 404 && failure.error_code === undefined) {
-    throw new MalachiError(Code.Unimplemented, "This broker has no schema registry. It needs version 0.5.0 or later.");
-  }
   throw new MalachiError(codes[response.status] ?? Code.Unknown, failure.message ?? `HTTP status ${response.status}`);
 }
 

@@ -35,7 +35,7 @@ export function Partitions({ described: { topic, kafka } }: { described: Describ
   const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("VIEW_CLUSTER"), staleTime: 5000 }).data
     ?.brokers;
   const stats = useStatsOf(topic?.name ?? "");
-  if (!kafka) return <Empty title="This broker is too old to describe partitions. See the ranges in Details." />;
+  if (!kafka) return null;
   return (
     <>
       {kafka.partitions.every((p) => !p.leader) && (

@@ -61,7 +61,7 @@ export function CreateTopic(): ReactNode {
         const name = field("name").trim();
         const [kafkaPartitions, partitioner] = [Number(partitions), field("partitioner")];
         const compact = field("compact") !== "";
-        const { topic } = await admin.createTopic(
+        await admin.createTopic(
           {
             name,
             kafkaPartitions,
@@ -74,13 +74,6 @@ export function CreateTopic(): ReactNode {
           },
           slow,
         );
-        if (
-          topic?.kafkaPartitions !== kafkaPartitions ||
-          topic.partitioner !== partitioner ||
-          (compact && !topic.overrides["cleanup.policy"])
-        ) {
-          throw new Error(`${name} was created without some settings, because the broker is too old. Delete it.`);
-        }
         navigate(`/topics/${name}`);
       }}
     >
