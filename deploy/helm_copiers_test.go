@@ -173,7 +173,6 @@ func TestChartRejectsInvalidCopiers(t *testing.T) {
 		"copiers[0].topic=a":             "additional properties 'topic' not allowed",
 		"copiers[1].name=west":           "missing properties 'topics', 'sourceSecret'",
 		"copiers[0].keySecret=ml_hidden": "copiers[0].keySecret: not a valid secret name",
-		"image.tag=0.5.0":                "copiers: requires version 0.6.0",
 
 		"config.admin_keys={sha256:" + strings.Repeat("ab", 32) + "}": "the copier needs an API key",
 		strings.ReplaceAll(oneCopier, "[0]", "[1]"):                   "another copier has this name",

@@ -85,7 +85,6 @@ func TestChartRejectsScalingThatCannotWork(t *testing.T) {
 		"replicas=1":              "set replicas: 3 or more",
 		"replicas=2":              "set replicas: 3 or more",
 		"slots=false":             "needs its slot",
-		"image.tag=0.7.0":         "requires version 0.8.0",
 		"config.statefulset=logs": "set scaling.enabled instead",
 		withExternalKafka:         "scaling.maxReplicas",
 		"ports.kafka=9092,kafkaExternal.type=NodePort,kafkaExternal.advertise=$(NODE_IP):3007$(POD_INDEX)," +

@@ -81,8 +81,6 @@ type objects struct {
 	copiers       []apps.Deployment
 	copierNetwork networking.NetworkPolicy
 	copierMonitor prometheus.ServiceMonitor
-
-	formerConfig core.ConfigMap // of charts up to 0.5.0
 }
 
 // decode reads Kubernetes objects into their types: a field that a type does not have is an error.
@@ -108,9 +106,6 @@ func decode(t *testing.T, rendered string) (o objects) {
 			"NetworkPolicy": &o.network, "ServiceMonitor": &o.monitor,
 			"Certificate": &o.cert, "Deployment": &copier, "Role": &o.role, "RoleBinding": &o.binding,
 		}[head.Kind]
-		if head.Kind == "ConfigMap" && head.Metadata.Name == "logs" {
-			into = &o.formerConfig
-		}
 		if head.Metadata.Name == "logs-mirror" || head.Metadata.Name == "logs-iceberg" {
 			into = map[string]any{
 				"Service": &service, "NetworkPolicy": &o.copierNetwork, "ServiceMonitor": &o.copierMonitor,
@@ -214,7 +209,8 @@ func TestChartPassesCloudCredentials(t *testing.T) {
 	decode(t, out)
 	for _, want := range []string{
 		`azure.workload.identity/use: "true"`, "azure.workload.identity/client-id: ",
-		"name: microsoft key: AZURE_STORAGE_KEY", "GOOGLE_APPLICATION_CREDENTIALS value: /etc/malachi/gcs/key.json",
+		`name: azure secret: secretName: "microsoft"`,
+		"GOOGLE_APPLICATION_CREDENTIALS value: /etc/malachi/gcs/key.json",
 		"name: gcs, mountPath: /etc/malachi/gcs", `name: gcs secret: secretName: "google"`,
 	} {
 		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
@@ -408,11 +404,9 @@ func TestChartEnvironment(t *testing.T) {
 	}
 }
 
-// A version without the setting refuses to start with it.
-func TestChartSetsTheSlotUnlessTheImageMayRefuseIt(t *testing.T) {
+func TestChartSetsTheSlotWithAnyImage(t *testing.T) {
 	for values, want := range map[string]bool{
-		"replicas=3": true, "slots=null": true, "image.tag=devel": true, "image.tag=older": false,
-		"image.tag=newer,slots=true": true, "slots=false": false,
+		"replicas=3": true, "slots=null": true, "image.tag=0.9.0-acme": true, "slots=false": false,
 	} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", values)
 		if err != nil {

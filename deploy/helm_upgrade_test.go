@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -96,7 +95,7 @@ func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
 	for _, c := range []struct{ name, pods, values, refusal string }{
 		{"healthy", "RRR", change, ""},
 		{"takeover", "URR", change, "restart logs-2 while logs-0 is not ready"},
-		{"missing pod", "RMR", "image.tag=next,slots=true", "restart logs-2 while logs-1"},
+		{"missing pod", "RMR", "image.tag=next", "restart logs-2 while logs-1"},
 		{"evicted pod", "TRR", "podAnnotations.a=b", "restart logs-2 while logs-0"},
 		{"two unready pods", "URU", change, "restart logs-1 while logs-0"},
 		{"fix of a failed upgrade", "RRU", change, ""},
@@ -111,21 +110,6 @@ func TestChartRefusesUpgradesThatCanBlockWrites(t *testing.T) {
 		out, err := newLiveRelease(template, c.pods).render(t, c.values)
 		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
 			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.name, c.refusal, err, out)
-		}
-	}
-}
-
-func TestChartKeepsSharedSettingsFromOldImages(t *testing.T) {
-	live := newLiveRelease(renderValues(t, "image.repository=a:5000/b,image.tag=0.5.0").set.Spec.Template, "RRR")
-	for _, c := range []struct{ values, refusal string }{
-		{"image.tag=0.5.0,maintenance=true", "maintenance: requires version 0.6.0"},
-		{"image.tag=0.5.0,config.repair_rate=50MiB", "config.repair_rate: "},
-		{"image.tag=0.6.0,config.repair_rate=50MiB", "upgrade the image first"},
-		{"image.tag=0.6.0", ""},
-	} {
-		out, err := live.render(t, c.values)
-		if (err != nil) != (c.refusal != "") || !strings.Contains(out, c.refusal) {
-			t.Errorf("%s: want the refusal %q, got %v: %.300s", c.values, c.refusal, err, out)
 		}
 	}
 }
@@ -159,13 +143,12 @@ func TestChartRemovesAnUnreadyPodOnlyIfItIsNoMember(t *testing.T) {
 		change      func(*state)
 		isRemovable bool
 	}{
-		"decommissioned":          {now: exit(0, ""), last: exit(137, ""), isRemovable: true},
-		"first restart":           {last: exit(0, ""), isRemovable: true},
-		"later restart":           {last: exit(78, "broker a was removed from the cluster"), isRemovable: true},
-		"later restart, in 0.5.0": {last: exit(78, ""), isRemovable: true},
-		"unready":                 {},
-		"crashed":                 {now: exit(137, ""), last: exit(0, "")},
-		"damaged":                 {last: exit(78, "damaged")},
+		"decommissioned": {now: exit(0, ""), last: exit(137, ""), isRemovable: true},
+		"first restart":  {last: exit(0, ""), isRemovable: true},
+		"later restart":  {last: exit(78, "broker a was removed from the cluster"), isRemovable: true},
+		"unready":        {},
+		"crashed":        {now: exit(137, ""), last: exit(0, "")},
+		"damaged":        {last: exit(78, "damaged")},
 
 		"back after SIGTERM": {last: exit(0, ""), change: func(s *state) {
 			s.pod.Status.ContainerStatuses[0].Started = new(true)
@@ -206,27 +189,6 @@ func TestChartRemovesAnUnreadyPodOnlyIfItIsNoMember(t *testing.T) {
 	}
 }
 
-// The pods of 0.5.0 read all their settings from the ConfigMap that has the release's name.
-func TestChartKeepsTheSettingsOfOlderChartsWhileAPodUsesThem(t *testing.T) {
-	former := core.ConfigMap{
-		TypeMeta: meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
-		Data:     map[string]string{"server.yaml": "data: /data/broker\nlog_level: \"warn\"\n"},
-	}
-	for mounted, want := range map[string]map[string]string{"logs": former.Data, "logs-shared": nil} {
-		volume := core.Volume{Name: "config"}
-		volume.ConfigMap = &core.ConfigMapVolumeSource{LocalObjectReference: core.LocalObjectReference{Name: mounted}}
-		live := newLiveRelease(core.PodTemplateSpec{Spec: core.PodSpec{Volumes: []core.Volume{volume}}}, "RMM")
-		live["/api/v1/namespaces/prod/configmaps/logs"] = former
-		out, err := live.render(t, "config.log_level=debug")
-		if err != nil {
-			t.Fatalf("got %v, want no error:\n%s", err, out)
-		}
-		if got := decode(t, out).formerConfig.Data; !maps.Equal(got, want) {
-			t.Errorf("a pod mounts %s: the chart keeps %q, want %q", mounted, got, want)
-		}
-	}
-}
-
 // A value changes either the pod or the file that all revisions share, never both.
 func TestChartKeepsSettingsInTheirRevision(t *testing.T) {
 	before := renderValues(t, "")
@@ -260,16 +222,12 @@ func TestChartMaintenanceKeepsThePodButStartsNoBroker(t *testing.T) {
 }
 
 // With --reuse-values, Helm omits the defaults that a newer chart adds.
-func TestChartNeedsNoValueThatIsNewerThan050(t *testing.T) {
+func TestChartNeedsNoDefaultsOfItsNewerValues(t *testing.T) {
 	got := renderValues(t, "service=null,kafkaExternal=null,maintenance=null,forceRevision=null,envFrom=null,"+
 		"extraVolumes=null,extraVolumeMounts=null,secrets.trustedCA=null,stopWait=null,nodePortRange=null,"+
-		"copiers=null")
+		"copiers=null,slots=null")
 	if !reflect.DeepEqual(got, renderValues(t, "")) {
 		t.Errorf("the objects differ: %v", got)
-	}
-	env := renderValues(t, "image.tag=0.5.0,secrets.schemaRegistry=a").set.Spec.Template.Spec.Containers[0].Env
-	if slices.ContainsFunc(env, func(e core.EnvVar) bool { return strings.HasSuffix(e.Name, "_FILE") }) {
-		t.Errorf("0.5.0 would refuse a setting: %v", env)
 	}
 }
 
@@ -282,9 +240,8 @@ func TestChartLetsABrokerWaitToStopUnlessAProbeFails(t *testing.T) {
 		"":                            {"3600s", short + 3600},
 		"replicas=1":                  {"3600s", short + 3600},
 		"stopWait=0":                  {"", short},
-		"image.tag=other":             {"", short},
+		"image.tag=other":             {"3600s", short + 3600},
 		"image.tag=other,stopWait=60": {"60s", short + 60},
-		"image.tag=0.5.0,stopWait=60": {"", short},
 	} {
 		o := renderValues(t, values)
 		pod, setting := o.set.Spec.Template.Spec, o.expandEnv(0)["MALACHI_STOP_WAIT"]

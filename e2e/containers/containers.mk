@@ -22,7 +22,7 @@ BUILD_IMAGE := go run -C tools ./release -image-and-chart
 
 # Builds the images and charts of the container tests.
 .PHONY: container-images
-container-images: $(IMAGES)/current $(IMAGES)/0.7.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar
+container-images: $(IMAGES)/current $(IMAGES)/0.8.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar
 
 # This file changes only when the image or the chart would.
 $(IMAGES)/current.inputs: build
@@ -35,9 +35,9 @@ $(IMAGES)/current: $(IMAGES)/current.inputs
 	$(BUILD_IMAGE) -out ../$@.new
 	rm -rf $@ && mv $@.new $@
 
-$(IMAGES)/0.7.0:
+$(IMAGES)/0.8.0:
 	sources=$$(mktemp -d) && trap 'rm -rf "$$sources"' EXIT && \
-	  git clone -q --shared --no-checkout . "$$sources" && git -C "$$sources" checkout -q a977fe51 && \
+	  git clone -q --shared --no-checkout . "$$sources" && git -C "$$sources" checkout -q 0af4f454 && \
 	  $(BUILD_IMAGE) -root "$$sources" -out ../$@.new
 	mv $@.new $@
 

@@ -116,17 +116,15 @@ minZones: null
 zoneAffinity: false
 
 # Use each pod's name as its broker's slot, so that a pod with a new disk replaces the old broker.
-# Earlier versions refuse the setting, so the default is true only for the chart's own image.tag.
-slots: null
+slots: true
 
 # Allow several brokers on one node. A node failure can then lose several replicas.
 sharedNodes: false
 
 # Seconds to keep serving after termination starts, while endpoints are updated.
 stopDelay: 5
-# Seconds for which a terminating pod then keeps serving while its stop would block writes. Earlier
-# versions refuse the setting, so the default is 3600 for the chart's own image.tag, and otherwise 0.
-stopWait: null
+# Seconds for which a terminating pod then keeps serving while its stop would block writes.
+stopWait: 3600
 
 # Set limits.memory (at least 480Mi) or config.memory. Otherwise a broker sizes its budgets and
 # caches for 2GiB. If this is empty, a pod requests 250m of CPU and 512Mi of memory.

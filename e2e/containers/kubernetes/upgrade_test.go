@@ -11,10 +11,10 @@ func TestUpgradeRollbackAndScaling(t *testing.T) {
 	t.Parallel()
 	s := newShell(t)
 	s.startMinIO()
-	s.install("0.7.0", "")
+	s.install("0.8.0", "")
 	clients := s.startLoad()
 
-	s.step("upgrade from 0.7.0")
+	s.step("upgrade from 0.8.0")
 	s.useChart("current")
 	s.follow("Upgrade or reconfigure", 0)
 	s.run(fmt.Sprint("pod 0 cluster level ", storage.CurrentLevel)) // refused if a broker is old

@@ -8,9 +8,6 @@
 
 {{/* Validation of the copiers that the schema cannot express. */}}
 {{- define "malachi.checkCopiers" }}
-{{- if include "malachi.isOldTag" .Values.image.tag }}
-  {{- fail (printf "copiers: requires version 0.6.0 of the image, but image.tag is %s: remove one of the two" .Values.image.tag) }}
-{{- end }}
 {{- $names := dict }}
 {{- range $n, $copier := .Values.copiers }}
   {{- if hasKey $names .name }}

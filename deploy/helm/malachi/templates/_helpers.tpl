@@ -20,16 +20,6 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{ if .Values.certManager.issuer }}{{ .Release.Name }}-tls{{ else }}{{ .Values.secrets.tls }}{{ end }}
 {{- end }}
 
-{{/* Not empty if the image has the chart's version, and therefore knows all its settings. */}}
-{{- define "malachi.ownImage" -}}
-{{ if has (.Values.image.tag | default "") (list "" .Chart.AppVersion) }}true{{ end }}
-{{- end }}
-
-{{/* Not empty if an image's tag names a version up to 0.5. */}}
-{{- define "malachi.isOldTag" -}}
-{{ if regexMatch `^v?0\.[0-5]\.` (. | default "") }}true{{ end }}
-{{- end }}
-
 {{/* The fields of a Service that expose it, from the value service or kafkaExternal. */}}
 {{- define "malachi.exposure" -}}
 {{- $fields := dict }}
@@ -39,18 +29,14 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- with $fields }}{{ toYaml . }}{{ end }}
 {{- end }}
 
-{{/* Not empty if the brokers get a slot. A version without the setting would refuse to start. */}}
+{{/* Not empty if the brokers get a slot. `helm upgrade --reuse-values` can omit the default. */}}
 {{- define "malachi.slots" -}}
-{{- if kindIs "bool" .Values.slots }}{{ ternary "true" "" .Values.slots }}
-{{- else }}{{ include "malachi.ownImage" . }}{{ end }}
+{{ if or .Values.slots (kindIs "invalid" .Values.slots) }}true{{ end }}
 {{- end }}
 
-{{/* The seconds of stop_wait. A version without the setting would refuse to start. */}}
+{{/* The seconds of stop_wait, with the same precaution. */}}
 {{- define "malachi.stopWait" -}}
-{{- if include "malachi.isOldTag" .Values.image.tag }}0
-{{- else if not (kindIs "invalid" .Values.stopWait) }}{{ int .Values.stopWait }}
-{{- else if include "malachi.ownImage" . }}3600
-{{- else }}0{{ end }}
+{{ if kindIs "invalid" .Values.stopWait }}3600{{ else }}{{ int .Values.stopWait }}{{ end }}
 {{- end }}
 
 {{/* Not empty if kubectl or an autoscaler sets the number of brokers. */}}
@@ -169,9 +155,6 @@ Every template that iterates over a map of the values starts with this.
   {{- fail "config.statefulset: the chart sets this itself: set scaling.enabled instead" }}
 {{- end }}
 {{- if include "malachi.scaling" . }}
-  {{- if regexMatch `^v?0\.[0-7]\.` (.Values.image.tag | default "") }}
-    {{- fail (printf "scaling.enabled: requires version 0.8.0 of the image, but image.tag is %s: remove one of the two" .Values.image.tag) }}
-  {{- end }}
   {{- /* The first `replicas` pods stay the founders. If all of them are empty, they bootstrap. */}}
   {{- if lt (int .Values.replicas) 3 }}
     {{- fail (printf "scaling.enabled: requires at least 3 replicas, but replicas is %d, so a pod with an empty volume could bootstrap a second cluster: set replicas: 3 or more; in an existing release, do that in an upgrade before you enable scaling" (int .Values.replicas)) }}
@@ -215,14 +198,6 @@ Every template that iterates over a map of the values starts with this.
   {{- range $field, $types := dict "externalTrafficPolicy" (list "NodePort" "LoadBalancer") "loadBalancerClass" (list "LoadBalancer") "loadBalancerSourceRanges" (list "LoadBalancer") }}
     {{- if and (get $service $field) (not (has $service.type $types)) }}
       {{- fail (printf "%s.%s: remove this value, or set %s.type to %s" $key $field $key (join " or " $types)) }}
-    {{- end }}
-  {{- end }}
-{{- end }}
-{{- if include "malachi.isOldTag" .Values.image.tag }}
-  {{- /* No rollout would stop these two at the first pod. */}}
-  {{- range $key, $value := dict "config.repair_rate" .Values.config.repair_rate "maintenance" .Values.maintenance }}
-    {{- if $value }}
-      {{- fail (printf "%s: requires version 0.6.0 of the image, but image.tag is %s: remove one of the two" $key $.Values.image.tag) }}
     {{- end }}
   {{- end }}
 {{- end }}

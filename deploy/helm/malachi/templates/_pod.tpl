@@ -95,39 +95,19 @@ containers:
       - name: SSL_CERT_DIR
         value: /etc/ssl/certs:/etc/malachi/trusted-ca
       {{- end }}
-      # The files of secrets override their variables, which are for images up to 0.5.0.
       {{- if .Values.secrets.bucket }}
       {{- range $key := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
       - name: {{ $key }}_FILE
         value: /etc/malachi/bucket/{{ $key }}
-      - name: {{ $key }}
-        valueFrom:
-          secretKeyRef:
-            name: {{ $.Values.secrets.bucket }}
-            key: {{ $key }}
       {{- end }}
       {{- end }}
       {{- if .Values.secrets.gcs }}
       - name: GOOGLE_APPLICATION_CREDENTIALS
         value: /etc/malachi/gcs/key.json
       {{- end }}
-      {{- with .Values.secrets.azure }}
+      {{- if .Values.secrets.azure }}
       - name: AZURE_STORAGE_KEY_FILE
         value: /etc/malachi/azure/AZURE_STORAGE_KEY
-      - name: AZURE_STORAGE_KEY
-        valueFrom:
-          secretKeyRef:
-            name: {{ . }}
-            key: AZURE_STORAGE_KEY
-      {{- end }}
-      {{- with .Values.secrets.schemaRegistry }}
-      {{- range $key := list "user" "password" }}
-      - name: MALACHI_SCHEMA_REGISTRY_{{ upper $key }}
-        valueFrom:
-          secretKeyRef:
-            name: {{ $.Values.secrets.schemaRegistry }}
-            key: {{ $key }}
-      {{- end }}
       {{- end }}
       {{- range $name, $value := include "malachi.env" . | fromJson }}
       - name: {{ $name }}
@@ -212,8 +192,8 @@ volumes:
 
 {{/*
 Not empty if a live pod's broker has left the cluster. It then exits with 0, and after each restart
-with 78. A damaged directory also gives 78, so the message decides, except in the pods of charts up
-to 0.5.0, which have none. SIGTERM also gives 0, but that broker passes its startup probe again.
+with 78. A damaged directory also gives 78, so the message decides. SIGTERM also gives 0, but that
+broker passes its startup probe again.
 */}}
 {{- define "malachi.isDecommissioned" }}
 {{- $isStopped := or (dig "metadata" "deletionTimestamp" "" .) (dig "metadata" "labels" "malachi/maintenance" "" .) }}
@@ -222,7 +202,7 @@ to 0.5.0, which have none. SIGTERM also gives 0, but that broker passes its star
     {{- $exit := (.state).terminated | default (.lastState).terminated }}
     {{- if and (eq .name "malachi") $exit }}
       {{- if eq (int $exit.exitCode) 78 }}
-        {{- if regexMatch "^$|was removed from the cluster" ($exit.message | default "") }}true{{ end }}
+        {{- if contains "was removed from the cluster" ($exit.message | default "") }}true{{ end }}
       {{- else if and (eq (int $exit.exitCode) 0) (not .started) }}true{{ end }}
     {{- end }}
   {{- end }}

@@ -44,7 +44,7 @@ so a broker that restarts during a failed upgrade still has the settings with wh
 {{- if .Values.secrets.gossip }}
   {{- $_ := set $set "gossip_keys" "/etc/malachi/gossip/gossip.keys" }}
 {{- end }}
-{{- if and .Values.secrets.schemaRegistry (include "malachi.ownImage" .) }}
+{{- if .Values.secrets.schemaRegistry }}
   {{- range list "user" "password" }}
     {{- $_ := set $set (printf "schema_registry_%s_file" .) (print "/etc/malachi/registry/" .) }}
   {{- end }}

@@ -1,8 +1,5 @@
 {{- include "malachi.dropNulls" .Values }}
 {{- if .Values.tables }}
-{{- if regexMatch `^v?0\.[0-7]\.` (.Values.image.tag | default "") }}
-  {{- fail (printf "tables: requires version 0.8.0 of the image, but image.tag is %s: remove one of the two" .Values.image.tag) }}
-{{- end }}
 {{- $client := dict "root" . "kind" "iceberg" "label" "malachi/tables" }}
 {{- $names := dict }}
 {{- range $n, $writer := .Values.tables }}

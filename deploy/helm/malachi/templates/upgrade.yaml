@@ -1,10 +1,9 @@
 {{- include "malachi.dropNulls" .Values }}
-{{- /* What depends on the running pods. `helm template` sees none, and renders nothing here. */}}
+{{- /* What depends on the running pods. `helm template` sees none, and so checks nothing. */}}
 {{- $name := .Release.Name }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $wanted := include "malachi.replicas" . | int }}
 {{- $checksum := include "malachi.checksum" . }}
-{{- $volumes := dig "spec" "template" "spec" "volumes" list $set }}
 {{- $unready := "" }}
 {{- $refusal := "" }}
 {{- $count := max $wanted (dig "spec" "replicas" 0 $set) | int }}
@@ -19,13 +18,6 @@
 {{- range $n := until $count }}
   {{- $podName := printf "%s-%d" $name $n }}
   {{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
-  {{- $volumes = concat $volumes (dig "spec" "volumes" list $pod) }}
-  {{- range dig "spec" "containers" list $pod }}
-    {{- $readsShared := has "/etc/malachi/config/server.yaml" (.args | default list) }}
-    {{- if and $.Values.config.repair_rate $readsShared (include "malachi.isOldTag" (regexReplaceAll `^[^@]*:` .image "")) }}
-      {{- fail (printf "config.repair_rate: %s could not restart with this setting, because it runs %s: upgrade the image first" $podName .image) }}
-    {{- end }}
-  {{- end }}
   {{- $isReady := false }}
   {{- range dig "status" "conditions" list $pod }}
     {{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
@@ -50,21 +42,4 @@
 {{- /* The consent names a revision, so that --reuse-values cannot carry it to the next upgrade. */}}
 {{- if and $refusal (ne (int .Values.forceRevision) .Release.Revision) }}
   {{- fail (printf "%s, or accept the risk with --set forceRevision=%d" $refusal .Release.Revision) }}
-{{- end }}
-
-{{- $former := dict }}
-{{- range $volumes }}
-  {{- if and (not $former) (eq .name "config") (eq (dig "configMap" "name" "" .) $name) }}
-    {{- $former = lookup "v1" "ConfigMap" $.Release.Namespace $name }}
-  {{- end }}
-{{- end }}
-{{- with $former }}
-# The settings of the pods from charts up to 0.5.0, unchanged. The first upgrade that finds no such
-# pod removes them.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  labels: {{- include "malachi.labels" $ | nindent 4 }}
-data: {{- toYaml .data | nindent 2 }}
 {{- end }}

@@ -1,4 +1,4 @@
-# Valid for every chart since 0.5.0.
+# Valid for this chart and for that of the previous release.
 image: {pullPolicy: Never}
 sharedNodes: true
 ports: {kafka: 9092}
