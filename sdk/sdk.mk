@@ -9,6 +9,7 @@ SDK_OUT ?= bin/sdk
 COMMIT_TIME = $(shell TZ=UTC0 git log -1 --no-show-signature --format=%cd --date=format-local:%Y%m%d%H%M%S)
 SDK_VERSION ?= $(if $(COMMIT),$(VERSION:-dev=-dev.$(COMMIT_TIME)+$(subst -,.,$(COMMIT))),$(VERSION))
 
+# TypeScript stays below 6.1, here and in the console, because typescript-eslint requires that.
 $(TS)/node_modules $(TS)/browser/servers/node_modules: %/node_modules: %/package-lock.json
 	cd $* && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error
 	@touch $@

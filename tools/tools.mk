@@ -111,7 +111,7 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 	rm -rf $@
 	mvn -q -B -f $< -Dtarget="$$REPO_ROOT"/$@ compile || { rm -rf $@; exit 1; }
 
-CONFLUENT_KAFKA_VERSION := 2.16.2
+CONFLUENT_KAFKA_VERSION := 2.17.0
 KAFKA_PYTHON_VERSION := 3.0.13
 .tools/kafka-python: .tools/versions/kafka-python/$(CONFLUENT_KAFKA_VERSION)-$(KAFKA_PYTHON_VERSION)
 	python3 -m venv $@ && $@/bin/pip install -q --only-binary :all: confluent-kafka==$(CONFLUENT_KAFKA_VERSION) \

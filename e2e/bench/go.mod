@@ -8,7 +8,7 @@ require (
 	github.com/malachilog/malachi v0.0.0
 	github.com/nats-io/nats.go v1.56.0
 	github.com/twmb/franz-go v1.22.6
-	github.com/twmb/franz-go/pkg/kadm v1.20.1
+	github.com/twmb/franz-go/pkg/kadm v1.20.2
 	golang.org/x/sync v0.25.0
 	golang.org/x/sys v0.51.0
 )

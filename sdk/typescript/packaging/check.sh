@@ -12,6 +12,7 @@ npm install --no-save --ignore-scripts --no-audit --no-fund --loglevel=error "$p
 PATH=$project/node_modules/.bin:$PATH
 
 attw "$package" --entrypoints . otel react v1/admin_pb
+# TypeScript stays at 5, whose CommonJS projects resolve modules without the field "exports".
 for module in commonjs node16; do
   tsc --noEmit --strict --target es2022 --typeRoots no-types --module $module usage.ts
 done
