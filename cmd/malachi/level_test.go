@@ -51,7 +51,7 @@ func TestOnlyTheCommandsOfAnUpgradeWorkWithAnOldCluster(t *testing.T) {
 		"broker decommission " + leaver:       exit.OK,
 		"topic create t --kafka-partitions 2": exit.Conflict,
 		"topic erase t --key k --yes":         exit.Conflict,
-		"policy update p --compaction --yes":  exit.Conflict,
+		"policy update p --compaction=on -y":  exit.Conflict,
 		"produce t":                           exit.Conflict,
 		"schema list":                         exit.Conflict,
 		"user create u":                       exit.Conflict,

@@ -366,12 +366,7 @@ func TestCommitAfterLeaveFails(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, err := range m.Records(t.Context()) {
-		if err != nil {
-			t.Fatal(err)
-		}
-		break
-	}
+	expectValues(t, m, 2, "0 1") // the first is finished, but not committed
 	if err := m.Leave(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -1,10 +1,8 @@
 // The ACLs that Kafka's tools have created. They allow calls in addition to the grants, or deny them.
-import { Code } from "@malachilog/client";
 import { type Acl, Acl_Operation, Acl_ResourceType, type User } from "@malachilog/client/v1/access_pb";
 import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { access, listAll, slow } from "../api/client";
-import { hasCode } from "../api/queries";
 import { visibleName } from "../lib/format";
 import { useParam } from "../lib/location";
 import { ActionForm, Dialog } from "../ui/Dialog";

@@ -5,7 +5,7 @@ import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { clusterQuery, nameBrokers } from "../api/queries";
 import { formatCount, plural, visible } from "../lib/format";
-import { Badge, Card, Empty, Known, Notice, TextField } from "../ui/elements";
+import { Badge, Card, Known, Notice, TextField } from "../ui/elements";
 import { Table } from "../ui/Table";
 import { ChangeForm } from "./ChangeForm";
 import { rateColumn } from "./HotRange";

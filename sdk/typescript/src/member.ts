@@ -241,8 +241,7 @@ export class Member<T> {
     if (this.#lost) return { kind: "rejoin" };
     if (this.#atEnd && gathered === 0) return { kind: "stop" };
 
-    const ending = this.#atEnd || (this.#stopping && !this.#inPage);
-    const batchDue = gathered > 0 && (gathered >= maxRecords || now >= this.#batchDueAt || this.#urgent || ending);
+    const batchDue = gathered > 0 && (gathered >= maxRecords || now >= this.#batchDueAt || this.#urgent || this.#atEnd);
     const commitDue = this.#urgent || now >= this.#commitAt;
     const flushDue = this.#unflushed && commitDue && (!manual || (this.#urgent && canFlush));
     // After the lease, another member may own the ranges and be past these records.

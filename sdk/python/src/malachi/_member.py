@@ -172,7 +172,7 @@ class Member[T]:
             return Step.REJOIN
         if self.id and not self.holds_lease(now):  # another member may be past these records
             return Step.HEARTBEAT
-        while not self._is_batch_due(now, shape, stopping):
+        while not self._is_batch_due(now, shape):
             if step := self._choose_duty(now):
                 return step
             self._urgent = False
@@ -206,10 +206,10 @@ class Member[T]:
             self.rewind()
         self._urgent |= self._unflushed and self._holds_revoked and not self.tasks.window
 
-    def _is_batch_due(self, now: float, shape: Shape, stopping: bool) -> bool:
+    def _is_batch_due(self, now: float, shape: Shape) -> bool:
         if not self._batch or self._resuming:
             return False
-        cannot_wait = self._urgent or self._at_end or stopping
+        cannot_wait = self._urgent or self._at_end
         return cannot_wait or len(self._batch.records) >= shape.records or now >= self._batch.due
 
     def _choose_duty(self, now: float) -> Step | None:
