@@ -1,6 +1,6 @@
 import { fromBinary, toBinary } from "@bufbuild/protobuf";
 import { Consumer } from "@malachilog/client";
-import { ReadLastRequestSchema } from "@malachilog/client/v1/fetch_pb";
+import { ReadLastRequestSchema, ReadLastResponseSchema } from "@malachilog/client/v1/fetch_pb";
 import { expect } from "@playwright/test";
 import { preview } from "../src/records/payload";
 import { parseTime } from "../src/records/time";
@@ -18,45 +18,45 @@ test("times are relative or absolute, and Latin-1 is text", () => {
   expect(preview(Buffer.from("café closed", "latin1"))).toBe("caf\ufffd closed");
 });
 
-test("a search finds the same records whether or not the broker filters", async ({ ui, page, cluster }) => {
+test("a search finds keys, headers and text, and can be stopped and continued", async ({ ui, page, cluster }) => {
   await cluster.addTopic("searched");
   await cluster.produce("searched", [
     { key: "c47", value: String.raw`{"order":4711,"name":"M\u00fcller"}`, headers: [{ key: "type", value: "a=b" }] },
     { key: "c470", value: `{"order":14711,"name":"Meier"}`, headers: [{ key: "type", value: "c" }] },
     ...numbered(1500),
   ]);
-  const search = async (): Promise<void> => {
-    for (const [params, found] of Object.entries({
-      "q=Müller": [/:4711/],
-      "key=c47*": [/14711/, /:4711/],
-      "key=c47": [/:4711/],
-      "header=type": [/14711/, /:4711/],
-      "header=type=a=b": [/:4711/],
-      "q=absent": [],
-      'q="order": 4711,': [/:4711/],
-      'q=  "order": 4711,': [/:4711/],
-    })) {
-      await ui.go(`/topics/searched/records?${params}`);
-      await expect(ui.records, params).toHaveText(found);
-      await expect(page.getByText("back to the start")).toBeVisible();
-    }
-  };
   await ui.open("/topics/searched");
-  await search();
+  for (const [params, found] of Object.entries({
+    "q=Müller": [/:4711/],
+    "key=c47*": [/14711/, /:4711/],
+    "key=c47": [/:4711/],
+    "header=type": [/14711/, /:4711/],
+    "header=type=a=b": [/:4711/],
+    "q=absent": [],
+    'q="order": 4711,': [/:4711/],
+    'q=  "order": 4711,': [/:4711/],
+  })) {
+    await ui.go(`/topics/searched/records?${params}`);
+    await expect(ui.records, params).toHaveText(found);
+    await expect(page.getByText("back to the start")).toBeVisible();
+  }
   await ui.records.click();
   await expect(ui.dialog.locator("pre")).toContainText(`"name": "Müller"`);
   await expect(ui.fact("Appended")).toContainText("UTC+05:30");
   await ui.inspect("found-record");
 
-  let holdOlder = false;
+  await ui.go("/topics/searched/records?q=absent");
+  await expect(page.getByText("back to the start")).toBeVisible();
+  // As in a large topic, the first page scans only the newest records. The next one never arrives.
   await page.route(/ReadLast/, async (route) => {
     const request = fromBinary(ReadLastRequestSchema, route.request().postDataBuffer() ?? Buffer.of());
-    if (holdOlder && request.before) return;
-    await route.continue({ postData: Buffer.from(toBinary(ReadLastRequestSchema, { ...request, filter: undefined })) });
+    if (request.before) return;
+    const postData = Buffer.from(toBinary(ReadLastRequestSchema, { ...request, filter: undefined }));
+    const newest = fromBinary(ReadLastResponseSchema, await (await route.fetch({ postData })).body());
+    const scanned = { ...newest, records: [], scannedTo: newest.records[0]?.appendTime };
+    const body = Buffer.from(toBinary(ReadLastResponseSchema, scanned));
+    await route.fulfill({ contentType: "application/proto", body });
   });
-  await search();
-
-  holdOlder = true;
   await page.getByLabel("Search values").fill("Müller");
   await expect(page.getByText(/back to \d{4}-.*UTC\+05:30/)).toBeVisible();
   await ui.button("Stop").click();

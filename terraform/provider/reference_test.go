@@ -128,7 +128,10 @@ func typeText(t attr.Type) string {
 
 func TestDataSourcesExposeEveryField(t *testing.T) {
 	omitted := map[string][]string{
-		"malachi_cluster": {"brokers", "groups", "copies", "redundancy", "health", "next_page_token"},
+		"malachi_cluster": {
+			"brokers", "groups", "copies", "redundancy", "health", "next_page_token",
+			"level_rises_at", "next_level", "level_postponed_until", // the progress of an upgrade
+		},
 		// Only the CLI sets the statistics, and the last resize is an event, not a property.
 		"malachi_topics": {"stats", "last_automatic_resize"},
 	}

@@ -59,16 +59,14 @@ resource "malachi_group" "billing" {
   start = "latest"
 }`
 
-// findResets returns the positions of the commands that restore the group billing.
-func findResets(t *testing.T, out string, want int) (positions []string) {
+// findReset returns the position of the command that restores the group billing.
+func findReset(t *testing.T, out string) string {
 	t.Helper()
-	for _, match := range regexp.MustCompile(`group reset orders billing --to (\S+)`).FindAllStringSubmatch(out, -1) {
-		positions = append(positions, match[1])
+	matches := regexp.MustCompile(`group reset orders billing --to (\S+)`).FindAllStringSubmatch(out, -1)
+	if len(matches) != 1 {
+		t.Fatalf("got the commands %q, want one in:\n%s", matches, out)
 	}
-	if len(positions) != want {
-		t.Fatalf("got the positions %q, want %d in:\n%s", positions, want, out)
-	}
-	return positions
+	return matches[0][1]
 }
 
 func undeleteOrders(t *testing.T, c *client.Client) {
@@ -106,32 +104,25 @@ func TestWarningsRestoreADeletedGroup(t *testing.T) {
 	w.configure(orders + strings.Replace(billing, `group = "billing"`, `group = "renamed"`, 1))
 	w.wants(w.plan(changes), "group billing of topic orders will be deleted with its position")
 	w.configure(orders)
-	planned := findResets(t, w.terraform(0, "plan", "-no-color", "-out=saved"), 2)
-	applied := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)
-	if planned[0] != applied[0] {
-		t.Errorf("got the cursor %s in the plan, want %s as in the apply", planned[0], applied[0])
+	planned := findReset(t, w.terraform(0, "plan", "-no-color", "-out=saved"))
+	applied := findReset(t, w.terraform(0, "apply", "-no-color", "saved"))
+	if planned != applied {
+		t.Errorf("got the cursor %s in the plan, want %s as in the apply", planned, applied)
 	}
-	resetBilling(t, c, applied[0])
+	resetBilling(t, c, applied)
 	wantLag(t, c, 7)
 
 	w.configure(orders + billing)
 	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
 	w.terraform(0, "plan", "-destroy", "-out=saved")
-	destroyed := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)
-	from, err := parseStart(destroyed[1])
-	if err != nil {
-		t.Fatal(err)
-	}
+	destroyed := findReset(t, w.terraform(0, "apply", "-no-color", "saved"))
 	undeleteOrders(t, c)
-	resetBilling(t, c, destroyed[0])
+	resetBilling(t, c, destroyed)
 	wantLag(t, c, 7)
-	if _, err := c.ResetGroup(t.Context(), "orders", "billing", client.GroupReset{To: from}); err != nil {
-		t.Fatal(err)
-	}
 	w.terraform(0, "import", "malachi_topic.orders", "orders")
 	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
 	w.apply(orders + billing)
-	wantLag(t, c, 10) // the first three records are within clockMargin
+	wantLag(t, c, 7)
 }
 
 func TestWarningsRestoreADeletedKafkaGroup(t *testing.T) {
@@ -141,7 +132,7 @@ func TestWarningsRestoreADeletedKafkaGroup(t *testing.T) {
 	testcluster.Call(t, c.Groups().DeleteGroup, &v1.DeleteGroupRequest{Topic: "orders", Group: "billing"})
 	resetBilling(t, c, "0@3")
 	w.wants(w.terraform(0, "plan", "-no-color", "-destroy", "-out=saved"), "group reset orders billing --to 0@3")
-	offsets := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 1)[0]
+	offsets := findReset(t, w.terraform(0, "apply", "-no-color", "saved"))
 	undeleteOrders(t, c)
 	resetBilling(t, c, offsets)
 	wantLag(t, c, 7)
