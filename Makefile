@@ -123,14 +123,16 @@ RACE_ENV := CGO_ENABLED=1 GORACE='atexit_sleep_ms=0 clear_shadow_mmap_threshold=
 # internal/testutil/testhost hides these variables from the brokers that tests start.
 GC_ENV := GOGC=400 GOMEMLIMIT=3GiB
 
-# Prints the packages of the end-to-end tests or, with -v, all others.
-list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|conformance|drill|kafka|kill|oidc|ops|risks|schemas|sdk|sim|stack|upgrade))')
+# A package's tests are end-to-end if they link the broker, or if they start real Raft groups or
+# brokers in another way. This prints those packages or, with -v, all others that have tests.
+list_e2e = $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./... | grep -E '^[^ ]+\.test ' | \
+  grep $(1) -E '/services/broker[] ]|^[^ ]+/(cmd/demo|services/controlplane(/raft.*|/recovery)?)\.test ' | sed 's/\.test .*//')
 
 .PHONY: test e2e
 test: PKGS = $(if $(ALL),./...,$(call list_e2e,-v))
 e2e: PKGS = $(call list_e2e)
-test: ## Test: run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
-e2e: ## Test: run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
+test: ## Test: run the tests that start no broker; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
+e2e: ## Test: run the tests that start brokers or Raft groups, such as those of the CLI and the simulated cluster; ALL=1 adds the long ones
 test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
 	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV),$(GC_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2 -timeout 60m) \
 	  $(if $(ALL),,-short) $(PKGS)
@@ -164,13 +166,9 @@ hunt: ## Find faults: look for new faults with fresh seeds and fuzzing: MINUTES=
 precompile:
 	$(if $(RACE),$(RACE_ENV)) go list $(if $(RACE),-race) -export -test -deps $(PKGS) >/dev/null
 
-# Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scale|scenarios|world)|upgrade)|services/(api/rpc|broker|cluster/bootstrap/discovery|cluster/membership|controlplane|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
-
 .PHONY: check
-check: ## Test: vet, and the tests that take seconds; unchanged packages are cached
+check: test ## Test: make test, and vet
 	go vet ./...
-	go test -short $$(go list ./... | grep -vE 'malachi/($(WAITING))')
 
 .PHONY: fmt
 fmt: .tools/golangci-lint ## Maintain: format the code, and wrap it at 120 columns
