@@ -97,7 +97,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the upgrade test builds 0.7.0
+          fetch-depth: 0 # the upgrade test builds 0.8.0
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:

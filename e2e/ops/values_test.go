@@ -46,13 +46,11 @@ func TestUpgradeGuideHasTheCurrentVersionAndLevel(t *testing.T) {
 	for _, want := range []string{
 		fmt.Sprintf(`(?m)^\| %s(-dev)? \|.*\| %d \|$`, release, storage.CurrentLevel),
 		fmt.Sprintf("`malachi cluster level %d`", storage.CurrentLevel),
+		fmt.Sprintf("serve only at level %d or above", storage.FloorLevel),
 	} {
 		if !regexp.MustCompile(want).MatchString(readFile(t, page)) {
 			t.Errorf("nothing in %s matches %s", page, want)
 		}
-	}
-	for level := range storage.CurrentLevel {
-		findRow(t, page, fmt.Sprint(level+1))
 	}
 }
 
