@@ -1,7 +1,8 @@
 package storage
 
-// This file declares every feature level, in order. Each feature has a constant of its own, so that
-// code names the feature that it depends on, and several constants can have the same value.
+// This file declares the feature levels, in order. Each feature has a constant of its own, so that
+// code names the feature that it depends on, and several constants can have the same value. Up to
+// FloorLevel, a feature keeps its constant only while the reading of stored data depends on it.
 //
 // The value of a released constant is part of stored formats and must never change. A new feature
 // joins the newest level until that is released. See "Adding a feature level" in CONTRIBUTING.md.
@@ -39,9 +40,6 @@ const (
 
 // Level 2, first written by 0.2.0.
 const (
-	// LevelAdoption lets a metadata shard adopt the cluster's level (metadata.AdoptLevel). From
-	// this level, a shard also compacts the tombstones of deleted topics.
-	LevelAdoption Level = 2
 	// LevelReplicaNumbers numbers Raft replicas within each group, which lets votes move.
 	LevelReplicaNumbers Level = 2
 	// LevelLostBrokers allows declaring brokers lost (root.GiveUpBrokers).
@@ -54,16 +52,6 @@ const (
 	LevelRangeSplits Level = 3
 	// LevelConsumerGroups allows native consumer groups (metadata.ChangeGroups).
 	LevelConsumerGroups Level = 3
-)
-
-// Level 4, first written by 0.3.0.
-const (
-	// LevelGroupExpiry allows deleting idle consumer groups (metadata.ExpireGroups).
-	LevelGroupExpiry Level = 4
-	// LevelGroupChunks allows writing the backup of a topic's consumer groups in chunks.
-	LevelGroupChunks Level = 4
-	// LevelSealingRanges allows sealing ranges in the snapshot of a metadata shard.
-	LevelSealingRanges Level = 4
 )
 
 // Level 5, first written by 0.3.0.
@@ -80,60 +68,16 @@ const (
 	LevelAccessControl Level = 6
 )
 
-// Level 7, first written by 0.4.0.
-const (
-	// LevelMultipleClaims allows OIDC conditions of the form "CLAIM == VALUE && ...".
-	LevelMultipleClaims Level = 7
-	// LevelRangeLimits allows a limit on a user's ranges (access.Limits.Ranges).
-	LevelRangeLimits Level = 7
-	// LevelScopedProducers gives a token producer names of its own, so that it cannot fence its
-	// backend. Brokers that disagreed about the names would store a retry twice.
-	LevelScopedProducers Level = 7
-)
-
 // Level 8, first written by 0.4.0.
 const (
 	// LevelCrashCounts makes consumer groups count the crashes of their members.
 	LevelCrashCounts Level = 8
 )
 
-// Level 9, first written by 0.4.0.
-const (
-	// LevelDirectAppends allows writing a large append only to its segment file. The journal then
-	// holds an entry of journal.KindPlaced instead of the data.
-	LevelDirectAppends Level = 9
-)
-
-// Level 10, first written by 0.4.0.
-const (
-	// LevelKeyLimits allows limiting a token to a record key or prefix (access.KeyLimit).
-	LevelKeyLimits Level = 10
-	// LevelKeyRuns allows storing the key index in a bucket (metadata.SetKeyRuns).
-	LevelKeyRuns Level = 10
-	// LevelControlCounts makes a seal record the segment's number of control batches.
-	LevelControlCounts Level = 10
-)
-
-// Level 11, first written by 0.4.0.
-const (
-	// LevelBatchV2 allows version 2 of the batch format, which has tombstones.
-	LevelBatchV2 Level = 11
-	// LevelConditionalAppends allows conditional appends: every primary can check a condition.
-	LevelConditionalAppends Level = 11
-)
-
 // Level 12, first written by 0.4.0.
 const (
 	// LevelCompaction allows compaction and erasure.
 	LevelCompaction Level = 12
-	// LevelCloudBuckets allows gs: and az: bucket URLs, which every broker can then open.
-	LevelCloudBuckets Level = 12
-)
-
-// Level 13, first written by 0.4.0.
-const (
-	// LevelKafkaProducers allows batches of Kafka producers, and version 2 of the producer table.
-	LevelKafkaProducers Level = 13
 )
 
 // Level 14, first written by 0.4.0.
@@ -147,8 +91,6 @@ const (
 const (
 	// LevelKafkaGroups allows Kafka consumer groups.
 	LevelKafkaGroups Level = 15
-	// LevelGroupGrants allows grants with the action access.Group.
-	LevelGroupGrants Level = 15
 )
 
 // Level 16, first written by 0.5.0.
@@ -158,8 +100,6 @@ const (
 	// LevelPartitioners allows Kafka's partitioners, native records that name their partition, and
 	// conditional appends in partitioned topics.
 	LevelPartitioners Level = 16
-	// LevelNulls lets the SDKs write null header values, and tombstones without a key.
-	LevelNulls Level = 16
 	// LevelOffsetFloors makes a deleted topic leave a floor for the Kafka offsets of its name.
 	LevelOffsetFloors Level = 16
 	// LevelReplacedBytes lets a compacted segment record the size of the segments that it has
@@ -167,29 +107,12 @@ const (
 	LevelReplacedBytes Level = 16
 )
 
-// Level 17, first written by 0.5.0.
-const (
-	// LevelShadowTombstones allows shadow tombstones, which delete a key in its former partitions.
-	// They cover inherited records, so a search for a key's holders then finds no inherited trace.
-	LevelShadowTombstones Level = 17
-)
-
 // Level 18, first written by 0.5.0.
 const (
 	// LevelKafkaGroupNames allows a Kafka group any name that group.CheckKafkaName accepts.
 	LevelKafkaGroupNames Level = 18
-	// LevelGroupNameGrants lets the pattern of a grant name any Kafka group.
-	LevelGroupNameGrants Level = 18
-	// LevelGroupShares gives each user only a share of a metadata shard's room for groups.
-	LevelGroupShares Level = 18
-	// LevelReplacedOffsets lets a Kafka commit name the offsets that it replaces, so that it fails
-	// if another commit has overtaken it (group.Change.Replaced).
-	LevelReplacedOffsets Level = 18
 	// LevelDeclaredSettings lets a topic store its Kafka settings (override.Declared).
 	LevelDeclaredSettings Level = 18
-	// LevelKafkaCredentials allows passwords, client certificates, and the user names that only
-	// Kafka allowed.
-	LevelKafkaCredentials Level = 18
 )
 
 // Level 19, first written by 0.5.0.
@@ -208,55 +131,24 @@ const (
 const (
 	// LevelLargeRecords allows version 3 of the batch format, and the settings that lead to it.
 	LevelLargeRecords Level = 21
-	// LevelPipelining lets the SDKs keep several batches of a lane in flight.
-	LevelPipelining Level = 21
-	// LevelTimeIndex allows timestamps in segment footers, and a range's timestamp marks
-	// (metadata.AddTimeMarks).
-	LevelTimeIndex Level = 21
-	// LevelFallingTimes lets append times fall between segments. Older versions would forget the
-	// producers after such a fall, and compact across it, which breaks seeks.
-	LevelFallingTimes Level = 21
 	// LevelExactTrims allows a trim to end within a segment (metadata.TrimRange).
 	LevelExactTrims Level = 21
 	// LevelExpiringMarkers lets the markers of new erasures expire.
 	LevelExpiringMarkers Level = 21
 	// LevelWatermarks makes a cluster write watermarks to its buckets.
 	LevelWatermarks Level = 21
-	// LevelSavedDeletions guarantees that no broker makes a tombstone manifest of an outdated state
-	// without raising its version above metadata.Deletion.FinalVersion: see
-	// manifest.EnsureTombstone.
-	LevelSavedDeletions Level = 21
-	// LevelChosenFloor lets a new topic name its lowest Kafka offset (metadata.CreateTopic.Floor).
-	LevelChosenFloor Level = 21
 	// LevelPartitionerChoice allows the partitioner FNV-1a. It also records how a topic's
 	// partitioner was chosen, and when its partitioner or its number of partitions last changed.
 	LevelPartitionerChoice Level = 21
-	// LevelMirrors allows mirrors of Kafka topics.
-	LevelMirrors Level = 21
 	// LevelKafka44Settings allows declaring the topic settings of Kafka 4.4, key.index,
 	// transaction.changelog, max.compaction.lag.ms, and the limits on timestamps.
 	LevelKafka44Settings Level = 21
-	// LevelConsumerProtocol allows Kafka groups with group.protocol=consumer (consumer.Table).
-	LevelConsumerProtocol Level = 21
 	// LevelUnjoinedGroups lets a group's first consumer decide whether it is a native or a Kafka
 	// group.
 	LevelUnjoinedGroups Level = 21
-	// LevelLayoutFence lets transactions fence a delayed change of a topic's ranges
-	// (metadata.ReplaceRanges.UnlessUpdatedAfter).
-	LevelLayoutFence Level = 21
 	// LevelReplicatedStaging gives the staging topic of transactions a quorum of at least two if
 	// any policy has more than one replica.
 	LevelReplicatedStaging Level = 21
-	// LevelImportedGUIDs lets an imported schema keep its GUID (registry.Entry.ImportedGUID).
-	LevelImportedGUIDs Level = 21
-	// LevelACLs allows Kafka ACLs.
-	LevelACLs Level = 21
-	// LevelPlainPassword lets a user name the only password that SASL PLAIN accepts
-	// (access.User.Plain).
-	LevelPlainPassword Level = 21
-	// LevelSkippedGenerations lets a broker's Raft replicas skip generations
-	// (root.RetireReplicas.To).
-	LevelSkippedGenerations Level = 21
 	// LevelDirectDecommission allows decommissioning a draining broker without activating it first.
 	LevelDirectDecommission Level = 21
 )
@@ -269,43 +161,20 @@ const (
 	LevelErasureRequests Level = 22
 	// LevelMisfits records the partitioners that a topic's keys contradict (metadata.AddMisfits).
 	LevelMisfits Level = 22
-	// LevelStoredGrace stores the grace period with a topic's deletion, and allows
-	// metadata.PurgeTopic.
-	LevelStoredGrace Level = 22
 	// LevelDrains lets a deleted topic upload its remaining records and groups (metadata.Drain).
 	LevelDrains Level = 22
 	// LevelDisjointShifts makes a restore under a used name also skip the offsets of its source.
 	LevelDisjointShifts Level = 22
 	// LevelDenyACLs allows DENY ACLs, and ACLs for the principal User:*.
 	LevelDenyACLs Level = 22
-	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
-	LevelKeyCursors Level = 22
 	// LevelInheritedHolds holds an unconfirmed change that shortens the retention that a compacted
 	// topic inherits (retainrules.Inherited).
 	LevelInheritedHolds Level = 22
 	// LevelOwnTombstones lets delete.retention.ms apply (override.Set.OwnTombstones).
 	LevelOwnTombstones Level = 22
-	// LevelVerbatimBatches allows version 4 of the batch format, which holds Kafka batches.
-	LevelVerbatimBatches Level = 22
 	// LevelTopicCodecs lets a topic record which codecs its Kafka consumers have
 	// (override.Set.KafkaCodecs and OwnCompression).
 	LevelTopicCodecs Level = 22
-	// LevelPacedPolls lets brokers put a member's pace into its cursor, which older versions would
-	// refuse.
-	LevelPacedPolls Level = 22
-	// LevelMirrorCheckpoints lets a copied group keep a checkpoint (group.Checkpoint).
-	LevelMirrorCheckpoints Level = 22
-	// LevelCopiedTimes lets a copier declare LogAppendTime, with which older versions would show
-	// the time of the copy in copied records.
-	LevelCopiedTimes Level = 22
-	// LevelLateRecords lets a promoted topic record which late records it has (mirror.Late).
-	LevelLateRecords Level = 22
-	// LevelSkippedRecords lets a native group skip one record (group.Skip).
-	LevelSkippedRecords Level = 22
-	// LevelSharedTails lets a broker await many segments in one call to their primary.
-	LevelSharedTails Level = 22
-	// LevelHealthMetrics enables no format. A broker that supports it exports the cluster's health.
-	LevelHealthMetrics Level = 22
 )
 
 // Level 23, first written by 0.8.0.
@@ -325,29 +194,10 @@ const (
 	// LevelDeletedSources keeps in a tombstone whose objects the topic read
 	// (metadata.Tombstone.Sources).
 	LevelDeletedSources Level = 23
-	// LevelReplacedTopics lets an import replace a topic that has never held a record
-	// (metadata.Topic.Replaces).
-	LevelReplacedTopics Level = 23
-	// LevelSealedUsers backs up the users to the bucket, and restores them (root.SetSealingKey and
-	// root.RestoreUsers).
-	LevelSealedUsers Level = 23
 	// LevelGrowingFactor lets the replication factor of a new cluster follow its brokers, unless a
 	// policy sets one (root.RaiseFactor).
 	LevelGrowingFactor Level = 23
 	// LevelImpliedRetention turns off the retention that a policy does not name when its compaction
 	// is turned on (root.Settings.Implied).
 	LevelImpliedRetention Level = 23
-	// LevelDefaultMarkers gives the marker of a new erasure a retention if nobody has chosen one.
-	LevelDefaultMarkers Level = 23
-	// LevelEqualConversions gives a converted topic the defaults of one that was created with
-	// partitions (metadata.ReplaceRanges.SetsDefaults).
-	LevelEqualConversions Level = 23
-	// LevelSizeUnits stores a new max.message.bytes that has a unit as a number of bytes.
-	LevelSizeUnits Level = 23
-	// LevelKeyScopes lets a token name several record keys, and write them (access.KeyScope).
-	LevelKeyScopes Level = 23
-	// LevelSubjectRevocations revokes the tokens of one subject (access.Revocation).
-	LevelSubjectRevocations Level = 23
-	// LevelKeysFeeds allows feeds of several keys, and their cursors (frontier.KeysToken).
-	LevelKeysFeeds Level = 23
 )

@@ -20,17 +20,22 @@ var confined = map[string][]string{
 	"github.com/spf13/cobra":                {"cmd/..."},
 	"cloud.google.com/":                     {"tiering/objectstore/gcsstore"},
 	"google.golang.org/api/":                {"tiering/objectstore/gcsstore"},
-	"github.com/Azure/":                     {"tiering/objectstore/azurestore", "tiering/objectstore/objecttest"},
-	"github.com/aws/":                       {"tiering/objectstore/s3store"},
-	"github.com/minio/":                     {"tiering/objectstore/miniostore"},
-	"github.com/versity/":                   {}, // the S3 server of the tests runs in a process of its own
+	"github.com/Azure/": {
+		"tiering/objectstore/azurestore",
+		"tiering/objectstore/objecttest/azuretest",
+	},
+	"github.com/aws/":     {"tiering/objectstore/s3store"},
+	"github.com/minio/":   {"tiering/objectstore/miniostore"},
+	"github.com/versity/": {}, // the S3 server of the tests runs in a process of its own
 
-	// Package bucketurl opens the drivers. Everything else uses the interface.
-	module + "/tiering/objectstore/azurestore": {"tiering/objectstore/bucketurl"},
+	// Two packages open the drivers, and everything else uses the interface. Only the programs link
+	// the cloud SDKs, which would make every test binary slow to build.
 	module + "/tiering/objectstore/dirstore":   {"tiering/objectstore/bucketurl"},
-	module + "/tiering/objectstore/gcsstore":   {"tiering/objectstore/bucketurl"},
-	module + "/tiering/objectstore/miniostore": {"tiering/objectstore/bucketurl"},
-	module + "/tiering/objectstore/s3store":    {"tiering/objectstore/bucketurl"},
+	module + "/tiering/objectstore/azurestore": {"tiering/objectstore/drivers"},
+	module + "/tiering/objectstore/gcsstore":   {"tiering/objectstore/drivers"},
+	module + "/tiering/objectstore/miniostore": {"tiering/objectstore/drivers"},
+	module + "/tiering/objectstore/s3store":    {"tiering/objectstore/drivers"},
+	module + "/tiering/objectstore/drivers":    {"cmd/malachi", "cmd/malachi/iceberg", "cmd/demo"},
 }
 
 // clientImports lists, by directory, all packages of this module that its code may import. The

@@ -1,7 +1,6 @@
 package arch
 
 import (
-	"fmt"
 	"go/ast"
 	"go/token"
 	"go/types"
@@ -9,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -19,8 +19,8 @@ const levelFile = "storage/level.go"
 
 var (
 	// levelReference matches the type storage.Level and its constants, with or without the package.
-	levelReference = regexp.MustCompile(`^(storage\.)?((First|Current)Level|Level([A-Z]\w*)?)$`)
-	// levelName matches names such as LevelMirrors, levelMirrors and mirrorsLevel.
+	levelReference = regexp.MustCompile(`^(storage\.)?((First|Floor|Current)Level|Level([A-Z]\w*)?)$`)
+	// levelName matches names such as LevelHolds, levelHolds and holdsLevel.
 	levelName = regexp.MustCompile(`^[lL]evel([A-Z]|$)|Level$`)
 	// levelHeading matches the comment of a level's block of constants.
 	levelHeading = regexp.MustCompile(`^Level (\d+), first written by \d+\.\d+\.\d+\.\n$`)
@@ -47,7 +47,7 @@ func TestLevelCheckReportsEachViolation(t *testing.T) {
 	for source, isLevel := range map[string]bool{
 		"package p; const x storage.Level = 3":              true,
 		"package p; const x = storage.Level(3)":             true,
-		"package p; const x = storage.LevelMirrors":         true,
+		"package p; const x = storage.LevelHolds":           true,
 		"package p; const x = storage.CurrentLevel - 1":     true,
 		"package p; const usersLevel = 6":                   true,
 		"package p; const levelUsers uint32 = 6":            true,
@@ -66,20 +66,84 @@ func TestLevelCheckReportsEachViolation(t *testing.T) {
 	}
 }
 
-func TestLevelFileDescribesEveryLevelInOrder(t *testing.T) {
+// readersOfOldLevels lists the only packages and files that may name a level up to the floor. A
+// broker serves at the floor or above, so any other code that tests such a level is dead.
+var readersOfOldLevels = []string{
+	// The state machines replay old logs, and a recovery edits their states.
+	"services/controlplane/metadata/", "services/controlplane/root/", "services/controlplane/recovery/",
+	// The version of a manifest follows from the level of its content.
+	"tiering/manifest/", "tiering/policy/topicconfig/level.go",
+	"tiering/policy/override/declared.go", "tiering/policy/override/settings.go",
+	"storage/datadir/datadir.go",       // the marker of a directory without a cluster
+	"services/tier/restore/preview.go", // the source of a restore
+}
+
+// listLevelBlocks returns the blocks of constants in levelFile, each of which has one level.
+func listLevelBlocks(t *testing.T) (blocks []*ast.GenDecl) {
+	for _, declaration := range parseSource(t, filepath.Join("../..", levelFile), nil).Decls {
+		if block, ok := declaration.(*ast.GenDecl); ok && block.Tok == token.CONST && block.Lparen.IsValid() {
+			blocks = append(blocks, block)
+		}
+	}
+	return blocks
+}
+
+func TestOnlyReadersOfStoredDataNameALevelUpToTheFloor(t *testing.T) {
+	t.Parallel()
+	uses := map[string]int{} // of each old constant
+	for _, block := range listLevelBlocks(t) {
+		for _, spec := range block.Specs {
+			constant := spec.(*ast.ValueSpec)
+			if n, _ := strconv.Atoi(types.ExprString(constant.Values[0])); storage.Level(n) <= storage.FloorLevel {
+				uses["storage."+constant.Names[0].Name] = 0
+			}
+		}
+	}
+	for _, p := range load(t) {
+		dir := strings.TrimPrefix(p.ImportPath, module+"/")
+		files, _ := filepath.Glob(filepath.Join("../..", dir, "*.go"))
+		for _, file := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {
+			path := dir + "/" + filepath.Base(file)
+			isReader := slices.ContainsFunc(
+				readersOfOldLevels,
+				func(r string) bool { return r == path || r == dir+"/" },
+			)
+			for n := range ast.Preorder(parseSource(t, file, nil)) {
+				selector, ok := n.(*ast.SelectorExpr)
+				if !ok {
+					continue
+				}
+				name := types.ExprString(selector)
+				if _, isOld := uses[name]; isOld {
+					uses[name]++
+					if !isReader {
+						t.Errorf("%s names %s, but every serving cluster has that level", path, name)
+					}
+				}
+			}
+		}
+	}
+	for name, n := range uses {
+		if n == 0 {
+			t.Errorf("nothing depends on %s: delete it", name)
+		}
+	}
+}
+
+func TestLevelFileDescribesItsLevelsInOrder(t *testing.T) {
 	t.Parallel()
 	var last storage.Level
-	for _, declaration := range parseSource(t, filepath.Join("../..", levelFile), nil).Decls {
-		block, ok := declaration.(*ast.GenDecl)
-		if !ok || block.Tok != token.CONST || block.Specs[0].(*ast.ValueSpec).Names[0].Name == "CurrentLevel" {
-			continue
+	for _, block := range listLevelBlocks(t) {
+		heading := levelHeading.FindStringSubmatch(block.Doc.Text())
+		if heading == nil {
+			t.Fatalf(`a block has the comment %q, want "Level N, first written by VERSION."`, block.Doc.Text())
 		}
-		last++
-		number := fmt.Sprint(last)
-		if heading := levelHeading.FindStringSubmatch(block.Doc.Text()); heading == nil || heading[1] != number {
-			t.Fatalf(`block %d has the comment %q, want "Level %[1]d, first written by VERSION."`,
-				last, block.Doc.Text())
+		number := heading[1]
+		n, _ := strconv.Atoi(number)
+		if storage.Level(n) <= last {
+			t.Fatalf("the block of level %d follows that of level %d", n, last)
 		}
+		last = storage.Level(n)
 		for _, spec := range block.Specs {
 			constant := spec.(*ast.ValueSpec)
 			name := constant.Names[0].Name

@@ -40,7 +40,7 @@ var connectors = map[string][]string{
 
 // adapters implement the defaults of broker.Deps, or are test code.
 var adapters = regexp.MustCompile(
-	`^(services/host/machine|storage/vfs|tiering/objectstore/(bucketurl|\w+store)|.*test)$`)
+	`^(services/host/machine|storage/vfs|tiering/objectstore/(bucketurl|drivers|\w+store)|.*test)$`)
 
 // allowedOutside lists the other ways to the outside by file.
 var allowedOutside = map[string]string{

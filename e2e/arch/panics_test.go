@@ -157,7 +157,6 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 		"services/segments/coordinator/seal.go":     guards,
 		"services/fetch/windows.go":                 guards,
 		"services/fetch/feedstream.go":              "its timer only signals a channel",
-		"services/fetch/keysfeed.go":                "its timer only signals a channel",
 		"services/fetch/last.go":                    cancels,
 		"services/api/gate/pass.go":                 guards,
 		"services/kafka/api.go":                     cancels,

@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
@@ -19,7 +18,7 @@ func deriveOverrides(t *metadata.Topic, req *v1.UpdateTopicRequest) (override.Se
 	if err != nil || !req.GetUpgrade() {
 		return set, err
 	}
-	return set.Upgrade(t.Partitions.Count, storage.FloorLevel), nil
+	return set.Upgrade(t.Partitions.Count), nil
 }
 
 // updateOverrides is changeOverrides for an existing topic, which may have deletion protection.
@@ -59,7 +58,7 @@ func (s *Service) changeOverrides(
 
 // listLegacyBehaviors describes how a topic differs from a new one with the same settings.
 func listLegacyBehaviors(t *metadata.Topic) (out []*v1.LegacyBehavior) {
-	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, storage.FloorLevel) {
+	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count) {
 		out = append(out, &v1.LegacyBehavior{Setting: l.Setting, Current: l.Current, Upgraded: l.Upgraded})
 	}
 	return out
@@ -68,7 +67,7 @@ func listLegacyBehaviors(t *metadata.Topic) (out []*v1.LegacyBehavior) {
 // listUpgradeRisks returns what an upgrade changes for a topic's clients. The risks of keeping less
 // are those of any other change.
 func listUpgradeRisks(t *metadata.Topic) (risks []*v1.Risk) {
-	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count, storage.FloorLevel) {
+	for _, l := range t.Overrides.ListLegacy(t.Partitions.Count) {
 		if l.Risk != "" {
 			risks = append(risks, newRisk(v1.Risk_AFFECTS_CLIENTS, true, "in topic %s, %s", t.Name, l.Risk))
 		}

@@ -27,26 +27,12 @@ func (e *LevelError) Error() string {
 // Unwrap returns storage.ErrConflict.
 func (e *LevelError) Unwrap() error { return storage.ErrConflict }
 
-// CheckLevel returns a LevelError if the cluster is below a feature level, or the error of read.
-func CheckLevel(
-	ctx context.Context, needs storage.Level, cached *root.State, read func(context.Context) (*root.State, error),
-) error {
-	if needs <= max(cached.Level, storage.FirstLevel) {
-		return nil
-	}
-	st, err := read(ctx)
-	if err == nil && needs > st.Level {
-		err = &LevelError{Needs: needs, Cluster: st.Level}
-	}
-	return err
-}
-
 // checkFeatureLevel returns a LevelError if the cluster is below the feature level of a command.
 // Proposing such a command would stop every broker that runs an older version.
 func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error {
 	// The level never falls, so a cached state can prove that it is high enough. Otherwise the
 	// level may just have been raised.
-	if needs <= max(c.CachedState().Level, storage.FirstLevel) {
+	if needs <= c.CachedState().Level {
 		return nil
 	}
 	st, err := c.readRoot(ctx)

@@ -204,7 +204,7 @@ func (s *Service) resetPartitions(
 		return nil, err
 	}
 	change := group.Change{Kind: group.Store, Offsets: offsets}
-	if g, err = group.Apply(t.ShowToKafka(g, storage.FloorLevel), &change, metadata.Lineage{Topic: t}); err != nil {
+	if g, err = group.Apply(t.ShowToKafka(g), &change, metadata.Lineage{Topic: t}); err != nil {
 		return nil, err
 	}
 	record := s.deps.Records.CachedKafkaGroup(req.GetGroup())

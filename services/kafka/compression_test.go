@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/kafka/records"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch/compression"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
@@ -22,7 +21,7 @@ func TestConsumerGetsOnlyCodecsThatItIsKnownToHave(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return override.FromProto(s.AfterDeclaring(before, changes, storage.FloorLevel).ToProto())
+		return override.FromProto(s.AfterDeclaring(before, changes).ToProto())
 	}
 	// A version before 0.7.0 has only stored the value.
 	store := func(value string) override.Set {

@@ -19,7 +19,7 @@ const (
 )
 
 // DefaultRetention is the Erasure.MarkerRetention of a request that names none, from
-// storage.LevelDefaultMarkers. Such a marker follows the topic's settings, and expires after a week
+// feature level 23. Such a marker follows the topic's settings, and expires after a week
 // if they say nothing about tombstones. The value is a week and a nanosecond, so that it differs
 // from a requested week, and an older version takes it for one.
 const DefaultRetention storage.Time = 7*24*60*60*1e9 + 1

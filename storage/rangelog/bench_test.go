@@ -37,7 +37,7 @@ func benchAppend(b *testing.B, segments, size int) {
 	ctx, cancel := context.WithCancel(b.Context())
 	ran := make(chan error, 1)
 	go func() { ran <- s.Run(ctx) }()
-	s.SetLevel(storage.LevelDirectAppends)
+	s.SetLevel(storage.FloorLevel)
 	ends, random := make([]storage.Offset, segments), rand.New(rand.NewPCG(1, 1))
 	for i := range uint32(segments) {
 		create(b, s, testID(i, 0), 0)

@@ -47,7 +47,7 @@ func (c *script) startWrite() {
 
 // openForPlacing opens two segments that end shortly before their second block.
 func (c *script) openForPlacing() {
-	c.s.SetLevel(storage.LevelDirectAppends)
+	c.s.SetLevel(storage.FloorLevel)
 	for _, id := range []storage.SegmentID{segA, segB} {
 		c.create(id, 0)
 		c.extendTo(id, vfs.BlockSize-300)

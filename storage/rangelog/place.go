@@ -14,7 +14,7 @@ import (
 // earlier versions look for it, because they cannot read what the store writes from then on.
 func (s *Store) SetLevel(l storage.Level) {
 	// Without direct I/O, as on macOS, a second barrier costs more than writing the bytes twice.
-	if l >= storage.LevelDirectAppends && s.j.Stats().Direct {
+	if l >= storage.FloorLevel && s.j.Stats().Direct {
 		s.placing.Store(true)
 	}
 }

@@ -50,7 +50,7 @@ func (c *script) wantPlaced(blocks uint64, step func()) {
 // placeAppends leaves two open segments, with placed appends at every kind of block boundary.
 func (c *script) placeAppends() {
 	const block = vfs.BlockSize
-	c.s.SetLevel(storage.LevelDirectAppends)
+	c.s.SetLevel(storage.FloorLevel)
 	c.create(segA, 0)
 	c.create(segB, 0)
 	c.extendTo(segB, 3*block-500)
@@ -85,7 +85,7 @@ func (c *script) partPlaced() {
 	if !c.open() || !c.check(c.s.Rejoin(context.Background(), segB)) {
 		return
 	}
-	c.s.SetLevel(storage.LevelDirectAppends)
+	c.s.SetLevel(storage.FloorLevel)
 	c.extendTo(segB, 6*block+100)
 	c.wantPlaced(1, c.flush)
 	c.extendTo(segB, 8*block+100)
@@ -136,7 +136,7 @@ func failEachOperation(t *testing.T, minOperations int, part func(*script)) {
 func TestPlacedBlocksAreWrittenOnce(t *testing.T) {
 	inv.Covers(t, "INV-D13")
 	scripted(t, func(c *script) {
-		c.s.SetLevel(storage.LevelDirectAppends)
+		c.s.SetLevel(storage.FloorLevel)
 		c.create(segA, 0)
 		c.flush()
 		var writes []journal.Span
@@ -170,9 +170,9 @@ func TestLargeAppendIsJournaledWhereItCannotBePlaced(t *testing.T) {
 		direct  bool
 		openErr error
 	}{
-		"lower feature level": {storage.LevelDirectAppends - 1, true, nil},
-		"no direct IO":        {storage.LevelDirectAppends, false, nil},
-		"no file descriptor":  {storage.LevelDirectAppends, true, vfs.ErrExhausted},
+		"lower feature level": {storage.FloorLevel - 1, true, nil},
+		"no direct IO":        {storage.FloorLevel, false, nil},
+		"no file descriptor":  {storage.FloorLevel, true, vfs.ErrExhausted},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -202,7 +202,7 @@ func TestSegmentsOfOneGroupAreSyncedConcurrently(t *testing.T) {
 	for _, failure := range []error{nil, faultfs.ErrInjected} {
 		scripted(t, func(c *script) {
 			c.s.placeWorkers = diskWorkers
-			c.s.SetLevel(storage.LevelDirectAppends)
+			c.s.SetLevel(storage.FloorLevel)
 			for _, id := range ids {
 				c.create(id, 0)
 				c.extendTo(id, vfs.BlockSize-200)

@@ -167,7 +167,7 @@ func appendForEver(dir string) error {
 	if err != nil {
 		return err
 	}
-	s.SetLevel(storage.LevelDirectAppends)
+	s.SetLevel(storage.FloorLevel)
 	ran := make(chan error, 1)
 	go func() { ran <- s.Run(context.Background()) }()
 	seq, err := strconv.Atoi(os.Getenv(helperVar + "_SEQ"))

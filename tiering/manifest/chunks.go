@@ -14,8 +14,8 @@ const (
 	maxChunkedBytes = 16 << 30
 )
 
-// NeedsChunks reports whether groups exceed a version 1 file.
-func NeedsChunks(groups []GroupPosition) bool { return countFitting(groups) < len(groups) }
+// needsChunks reports whether groups exceed a version 1 file.
+func needsChunks(groups []GroupPosition) bool { return countFitting(groups) < len(groups) }
 
 // countFitting returns how many of the first groups fit a version 1 file. Within
 // maxMessages, positions and names cannot reach MaxBytes.

@@ -66,7 +66,7 @@ func (g *Groups) Encode() ([]byte, error) {
 	if err := g.Check(); err != nil {
 		return nil, fmt.Errorf("groups of topic %s: %w", g.Topic, err)
 	}
-	if !NeedsChunks(g.Groups) {
+	if !needsChunks(g.Groups) {
 		return g.encodeChunk(g.Groups)
 	}
 	return g.encodeChunked()

@@ -33,7 +33,7 @@ func TestLevelRisesWhenTheStatusSays(t *testing.T) {
 		}
 
 		f.Sleep(time.Hour)
-		f.Brokers()[1].Kill()
+		f.Brokers()[1].Stop()
 		f.start(f.Brokers()[1])
 		if got := status().GetLevelRisesAt().AsTime(); !got.Equal(rises) {
 			f.t.Errorf("after a restart, the level rises at %v, want %v", got, rises)

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Limits of ACLs, which are frozen with storage.LevelACLs.
+// Limits of ACLs, which are frozen with feature level 21.
 const (
 	MaxACLs    = 4096 // of one principal
 	MaxACLName = 1024 // bytes of a resource's name
@@ -104,14 +104,6 @@ type ACL struct {
 	Name      string // without escapes; "*" stands for all names unless it is a prefix
 	Operation Operation
 	Deny      bool
-}
-
-// Level returns the feature level that the ACL requires.
-func (a ACL) Level() storage.Level {
-	if a.Deny || a.Principal == Everyone {
-		return storage.LevelDenyACLs
-	}
-	return storage.LevelACLs
 }
 
 // appliesTo reports whether the ACL decides an operation. As in Kafka, allowing READ also allows

@@ -27,10 +27,8 @@ type Proof struct {
 	Key     KeyHash // the key, or the key that created the token
 	Subject string
 	Expires storage.Time // 0: never
-	// Keys is set for a token that can use only some records. KeyLimit is also set if the token
-	// was created with one.
-	Keys     *KeyScope
-	KeyLimit *KeyLimit
+	// Keys is set for a token that can use only some records.
+	Keys *KeyScope
 
 	// These are of an OIDC token.
 	Claims      []string // as "claim=value"

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Limits of a user's certificates, which are frozen with storage.LevelKafkaCredentials.
+// Limits of a user's certificates, which are frozen with feature level 18.
 const (
 	MaxCertificates = 32
 	MaxCertificate  = 1024 // bytes of one subject

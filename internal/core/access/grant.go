@@ -98,10 +98,6 @@ func isPattern(p string) bool {
 	return p == "*" || isName(strings.TrimSuffix(p, "*"), storage.MaxTopicName, "._-")
 }
 
-func (g Grant) hasLeadingUnderscore() bool {
-	return strings.HasPrefix(g.Name, "_") || strings.HasPrefix(g.Group, "_")
-}
-
 // isName reports whether s starts with a letter or digit, continues with those or punctuation, and
 // is not a secret that was pasted into the wrong place.
 func isName(s string, maxLen int, punctuation string) bool {
@@ -222,21 +218,6 @@ func (gs Grants) Meet(n Need) bool {
 		}
 	}
 	return false
-}
-
-// GroupsLevel returns the feature level that the grants with free names need, or 0.
-func (gs Grants) GroupsLevel() storage.Level {
-	switch {
-	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Subject }):
-		return storage.LevelSchemas
-	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Transaction }):
-		return storage.LevelTransactions
-	case slices.ContainsFunc(gs, Grant.hasFreeGroup):
-		return storage.LevelGroupNameGrants
-	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group }):
-		return storage.LevelGroupGrants
-	}
-	return 0
 }
 
 // Sorted returns a sorted copy without duplicates.

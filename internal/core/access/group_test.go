@@ -2,15 +2,12 @@ package access
 
 import (
 	"testing"
-
-	"github.com/malachilog/malachi/storage"
 )
 
-func TestGroupGrantIsSeparateAndNeedsItsLevel(t *testing.T) {
+func TestGroupGrantIsSeparate(t *testing.T) {
 	g, err := ParseGrant(Group, "app-*")
-	u := &User{Grants: Grants{g}}
-	if err != nil || g.String() != "group app-*" || u.Level() != storage.LevelGroupGrants {
-		t.Fatalf("%v at level %d: %v", g, u.Level(), err)
+	if err != nil || g.String() != "group app-*" {
+		t.Fatalf("got %v, %v", g, err)
 	}
 	need := Need{Actions: []Action{Group}, Name: "app-1"}
 	for other, want := range map[Grant]bool{
@@ -30,8 +27,8 @@ func TestAPatternCanNameAnyGroup(t *testing.T) {
 	} {
 		for action, prefix := range map[Action]string{Group: "", Consume: "t/"} {
 			g, err := ParseGrant(action, prefix+pattern)
-			if level := (&User{Grants: Grants{g}}).Level(); err != nil || level != storage.LevelGroupNameGrants {
-				t.Errorf("%s needs level %d: %v", g, level, err)
+			if err != nil {
+				t.Errorf("%s: %v", pattern, err)
 			}
 			for i, name := range names {
 				need := Need{Actions: []Action{action}, Name: EscapeGroup(name)}

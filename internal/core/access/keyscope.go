@@ -87,8 +87,5 @@ func (p *Proof) OnlyReadsKeys() bool {
 	return p.Keys != nil && !slices.ContainsFunc(p.scope, func(g Grant) bool { return g.Action != Read })
 }
 
-// HasKeyScope reports whether the credential is a token that was created with Token.Keys.
-func (p *Proof) HasKeyScope() bool { return p.Keys != nil && p.KeyLimit == nil }
-
 // WritesKeys reports whether the credential is a token that can write only some keys.
 func (p *Proof) WritesKeys() bool { return p.Keys != nil && len(p.Keys.Write) > 0 }

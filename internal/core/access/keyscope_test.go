@@ -36,20 +36,6 @@ func TestHowManyKeysFitIntoAToken(t *testing.T) {
 	}
 }
 
-// A broker of 0.7.0 knows only these two fields.
-func TestScopedTokenHasNoGrantsForAnOlderBroker(t *testing.T) {
-	text, _ := scopedToken(KeyScope{Write: KeySet{{Key: []byte("a")}}}).Sign(Secret{1})
-	raw, _ := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(text, TokenPrefix))
-	var claims intrav1.TokenClaims
-	if err := proto.Unmarshal(
-		raw[:len(raw)-32],
-		&claims,
-	); err != nil || claims.Grants != nil ||
-		claims.KeyLimit != nil {
-		t.Errorf("got %v, %v; want neither grants nor key_limit", &claims, err)
-	}
-}
-
 func FuzzKeyScope(f *testing.F) {
 	f.Add([]byte("ann"), []byte("ann/"), []byte("ann/1"), byte(6))
 	f.Add([]byte{}, []byte{4}, []byte{}, byte(1))

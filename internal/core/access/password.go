@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Limits of a password, which are frozen with storage.LevelKafkaCredentials. Those of the
+// Limits of a password, which are frozen with feature level 18. Those of the
 // iterations are Kafka's, and bound the work that a PLAIN sign-in causes.
 const (
 	MinIterations = 4096

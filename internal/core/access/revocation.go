@@ -36,7 +36,7 @@ func HashSubject(subject string) SubjectHash {
 	return SubjectHash(sum[:len(SubjectHash{})])
 }
 
-// Revocation revokes the tokens of a subject. It needs storage.LevelSubjectRevocations.
+// Revocation revokes the tokens of a subject. It needs feature level 23.
 type Revocation struct {
 	// User need not exist. The revocation also outlasts its deletion, because a user can be created
 	// again with the same keys.

@@ -110,18 +110,6 @@ type Change struct {
 	Revoke                 *Revocation
 }
 
-// Level returns the feature level that the change requires.
-func (c Change) Level() storage.Level {
-	level := storage.LevelAccessControl
-	if c.Put != nil {
-		level = c.Put.Level()
-	}
-	for _, a := range slices.Concat(c.CreateACLs, c.DeleteACLs) {
-		level = max(level, a.Level())
-	}
-	return max(level, storage.LevelIf(c.Revoke != nil, storage.LevelSubjectRevocations))
-}
-
 func (c Change) onlyRevokes() bool {
 	changesUsers := c.Put != nil || c.Delete != "" || len(c.CreateACLs)+len(c.DeleteACLs) > 0
 	return c.Revoke != nil && !changesUsers && c.Mode == 0 && c.Secret == (Secret{})

@@ -108,31 +108,12 @@ func (u *User) Validate() error {
 	return u.Grants.validate(MaxGrants)
 }
 
-// isUserName reports whether a name is valid at storage.LevelKafkaCredentials. Its first character
+// isUserName reports whether a name is valid at feature level 18. Its first character
 // keeps it from looking like a flag, a path or AdminKeyUser.
 func isUserName(s string) bool {
 	return s != "" && len(s) <= MaxUserName && (isName(s[:1], 1, "") || s[0] == '_' || s[0] == '$') &&
 		!strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) &&
 		!strings.HasSuffix(s, " ") && Redact(s) == s
-}
-
-// Level returns the feature level that storing the user requires.
-func (u *User) Level() storage.Level {
-	switch {
-	case u.Plain != 0:
-		return storage.LevelPlainPassword
-	case len(u.Passwords)+len(u.Certificates) > 0, isUserName(u.Name) && !isName(u.Name, MaxUserName, "._-@"):
-		return max(storage.LevelKafkaCredentials, u.Grants.GroupsLevel())
-	case u.Grants.GroupsLevel() > 0:
-		return u.Grants.GroupsLevel()
-	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):
-		return storage.LevelPartitions
-	case u.Limits.Ranges > 0:
-		return storage.LevelRangeLimits
-	case slices.ContainsFunc(u.Claims, isAllOf):
-		return storage.LevelMultipleClaims
-	}
-	return storage.LevelAccessControl
 }
 
 // sorted returns a copy in the form in which users are stored.

@@ -450,7 +450,7 @@ func (w *world) handleRecords(m *consumer, records ...keyed) {
 		w.commitExplicitly(m) // deferred by the application
 		m.Resume(1)
 	case w.drawFault("stop", 10):
-		m.EndDelivery(member.Stopped)
+		m.EndDelivery(member.Failed)
 		m.Resume(1)
 	case w.drawFault("hang", 20):
 		w.now += 20 * second

@@ -9,9 +9,6 @@ import (
 // the topic's partitioner chooses.
 type Trace struct {
 	Tombstone bool
-	// Inherited means that the record is older than the home, and that native consumers and
-	// compaction put it before all records there. Only Kafka consumers see it elsewhere.
-	Inherited bool
 }
 
 // Holders is what a search has found out about a key. Partitions have no mutual order, so a value
@@ -19,8 +16,7 @@ type Trace struct {
 // other partition can remove a value that is written later (INV-F5).
 type Holders struct {
 	Others map[int32]Trace
-	// NotAtHome means that the key has a trace that is not inherited, and certainly no record at
-	// home.
+	// NotAtHome means that the key has a trace elsewhere, and certainly no record at home.
 	NotAtHome bool
 }
 
@@ -31,20 +27,14 @@ func (h Holders) PlanTombstone() (home bool, others []int32) {
 	return !h.NotAtHome, h.list(func(t Trace) bool { return !t.Tombstone || h.NotAtHome })
 }
 
-// PlanErasure is PlanTombstone for an erase marker. An inherited record needs none, because the
-// erasure removes it.
-func (h Holders) PlanErasure() (home bool, others []int32) {
-	return !h.NotAtHome, h.list(func(t Trace) bool { return !t.Inherited && (!t.Tombstone || h.NotAtHome) })
-}
-
-// Moved returns the partitions with a trace that is not inherited.
-func (h Holders) Moved() []int32 { return h.list(func(t Trace) bool { return !t.Inherited }) }
+// Moved returns the other partitions that have a trace.
+func (h Holders) Moved() []int32 { return slices.Sorted(maps.Keys(h.Others)) }
 
 // Unordered returns the partitions that hold a value which the home's next record would not follow.
 func (h Holders) Unordered() []int32 {
-	return h.list(func(t Trace) bool { return !t.Inherited && !t.Tombstone })
+	return h.list(func(t Trace) bool { return !t.Tombstone })
 }
 
 func (h Holders) list(wanted func(Trace) bool) []int32 {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(h.Others)), func(n int32) bool { return !wanted(h.Others[n]) })
+	return slices.DeleteFunc(h.Moved(), func(n int32) bool { return !wanted(h.Others[n]) })
 }

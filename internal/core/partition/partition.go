@@ -54,7 +54,7 @@ type Topic struct {
 }
 
 // NeedsLevelChoice reports whether t has anything that storage.LevelPartitionerChoice has
-// introduced. That is also storage.LevelMirrors.
+// introduced. That includes mirrors.
 func (t Topic) NeedsLevelChoice() bool {
 	hasTimes := t.ResizeTime != 0 || t.PartitionerTime != 0
 	return t.Choice != Assumed || t.Partitioner == FNV1a || hasTimes || t.Mirror != Mirror{}

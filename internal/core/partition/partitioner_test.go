@@ -36,28 +36,23 @@ func TestPartitionerNames(t *testing.T) {
 // TestTombstoneReachesEveryValueAndNoOtherPartition tries all states of three other partitions.
 func TestTombstoneReachesEveryValueAndNoOtherPartition(t *testing.T) {
 	inv.Covers(t, "INV-F5")
-	kinds := []*partition.Trace{nil, {}, {Tombstone: true}, {Inherited: true}, {Tombstone: true, Inherited: true}}
-	for state := range 2 * 5 * 5 * 5 {
+	kinds := []*partition.Trace{nil, {}, {Tombstone: true}}
+	for state := range 2 * 3 * 3 * 3 {
 		h := partition.Holders{Others: map[int32]partition.Trace{}}
-		for n, rest := int32(1), state/2; n <= 3; n, rest = n+1, rest/5 {
-			if kind := kinds[rest%5]; kind != nil {
+		for n, rest := int32(1), state/2; n <= 3; n, rest = n+1, rest/3 {
+			if kind := kinds[rest%3]; kind != nil {
 				h.Others[n] = *kind
 			}
 		}
 		h.NotAtHome = state%2 == 1 && len(h.Moved()) > 0
 		home, others := h.PlanTombstone()
-		markHome, marked := h.PlanErasure()
-		if home == h.NotAtHome || markHome != home || (!home && (len(others) == 0 || len(marked) == 0)) {
-			t.Fatalf("%+v: the home gets a tombstone: %t, and the others are %v and %v", h, home, others, marked)
+		if home == h.NotAtHome || (!home && len(others) == 0) {
+			t.Fatalf("%+v: the home gets a tombstone: %t, and the others are %v", h, home, others)
 		}
 		for n := range int32(4) {
 			trace, held := h.Others[n]
 			if gets := slices.Contains(others, n); (gets && !held) || (!gets && held && !trace.Tombstone) {
 				t.Fatalf("%+v: the tombstone goes to %v", h, others)
-			}
-			if gets := slices.Contains(marked, n); (gets && (!held || trace.Inherited)) ||
-				(!gets && held && trace == (partition.Trace{})) {
-				t.Fatalf("%+v: the marker goes to %v", h, marked)
 			}
 		}
 		for _, n := range others {

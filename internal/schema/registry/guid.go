@@ -4,23 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
-	"slices"
 
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/storage"
 )
-
-// LevelOf returns the feature level that an edit needs.
-func LevelOf(edit *intrav1.SchemaEdit) storage.Level {
-	if slices.ContainsFunc(
-		edit.GetEntries(),
-		func(e *intrav1.SchemaEntry) bool { return len(e.GetImportedGuid()) > 0 },
-	) {
-		return storage.LevelImportedGUIDs
-	}
-	return storage.LevelSchemas
-}
 
 // GUID returns the one that clients are given. That of the digest always finds the schema too.
 func (e *Entry) GUID() schema.GUID { return cmp.Or(e.ImportedGUID, e.Digest.GUID()) }

@@ -74,10 +74,10 @@ func ApplyOverrides(before override.Set, changes map[string]string) (override.Se
 	if err != nil {
 		return before, err
 	}
-	before.ResolveUnits(changes, storage.FloorLevel)
+	before.ResolveUnits(changes)
 	set, err := before.With(changes)
 	if err != nil {
 		return set, err
 	}
-	return set.AfterDeclaring(before, changes, storage.FloorLevel), nil
+	return set.AfterDeclaring(before, changes), nil
 }

@@ -12,7 +12,7 @@ import (
 const MaxControls = math.MaxUint8
 
 // CountControls returns how many offsets of a sealed or folded entry are control batches. It is 0
-// for segments that were restored, or sealed below storage.LevelControlCounts, and an estimate
+// for segments that were restored, or sealed below feature level 10, and an estimate
 // after an Unfold. The removed records of a compacted segment, and the unused offsets of a mirror,
 // count as well. Use it only for statistics.
 func (s *Segment) CountControls() uint64 {

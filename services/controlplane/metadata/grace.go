@@ -8,7 +8,7 @@ import (
 )
 
 // Grace says how long the objects of a deleted topic stay. It is zero for a deletion below
-// storage.LevelStoredGrace.
+// feature level 22.
 type Grace struct {
 	// Period is the delete_grace of the broker that has promised the undelete.
 	Period storage.Time

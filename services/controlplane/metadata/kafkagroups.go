@@ -168,10 +168,10 @@ func (t *Topic) FindUncommitted(r *Range, committed group.Offsets) (storage.Offs
 	return storage.Offset(max(next, r.Partition.Base) - r.Partition.Base), next >= 0
 }
 
-// ShowToKafka returns g, which may be nil, as Kafka clients see it at a feature level. The position
-// of a group that was only ever reset becomes their offsets.
-func (t *Topic) ShowToKafka(g *group.Group, level storage.Level) *group.Group {
-	if level < storage.LevelUnjoinedGroups || t.Partitions.Count == 0 || !g.IsUnjoined() {
+// ShowToKafka returns g, which may be nil, as Kafka clients see it. The position of a group that was
+// only ever reset becomes their offsets.
+func (t *Topic) ShowToKafka(g *group.Group) *group.Group {
+	if t.Partitions.Count == 0 || !g.IsUnjoined() {
 		return g
 	}
 	f := frontier.Frontier{Topic: t.UID}
@@ -183,8 +183,8 @@ func (t *Topic) ShowToKafka(g *group.Group, level storage.Level) *group.Group {
 
 // applyToGroup is group.Apply, in which the first Kafka commit takes over an unjoined group.
 func (s *state) applyToGroup(t *Topic, g *group.Group, c *group.Change) (*group.Group, error) {
-	if c.Kind == group.Store {
-		g = t.ShowToKafka(g, s.level)
+	if c.Kind == group.Store && s.level >= storage.LevelUnjoinedGroups {
+		g = t.ShowToKafka(g)
 	}
 	return group.Apply(g, c, Lineage{t})
 }

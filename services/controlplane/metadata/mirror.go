@@ -16,7 +16,7 @@ import (
 // copier can append after the topic's first record of its own (INV-B5).
 //
 // Some fields for mirrors, such as SealSegment.Unused, do not raise the level of their command.
-// They occur only for a mirror, whose creation has required storage.LevelMirrors.
+// They occur only for a mirror, whose creation has required feature level 21.
 
 // MaxCopiedSpan bounds the offsets of one segment of a mirror, as lostOffsetGap requires.
 const MaxCopiedSpan = lostOffsetGap - 1

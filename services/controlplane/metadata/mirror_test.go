@@ -22,7 +22,7 @@ func createMirror(bases ...int64) *CreateTopic {
 // first partition.
 func withMirror(t *testing.T) *Machine {
 	m := newMachine(t)
-	must(t, m, &AdoptLevel{Level: storage.LevelMirrors})
+	must(t, m, &AdoptLevel{Level: 21})
 	must(t, m, createMirror(5000, 70))
 	must(t, m, open("orders", 1, 0, 0, 10))
 	return m
@@ -86,7 +86,7 @@ func TestLossOfUnknownSizeInterruptsAMirror(t *testing.T) {
 
 func TestMirrorOnlyGainsCopiedPartitions(t *testing.T) {
 	m := newMachine(t)
-	must(t, m, &AdoptLevel{Level: storage.LevelMirrors})
+	must(t, m, &AdoptLevel{Level: 21})
 	must(t, m, createMirror(5000))
 	resize := func(partitions uint32) *ReplaceRanges {
 		return &ReplaceRanges{
@@ -109,7 +109,7 @@ func TestMirrorOnlyGainsCopiedPartitions(t *testing.T) {
 
 func TestMirrorReusesOffsetsOnlyWithConsent(t *testing.T) {
 	inv.Covers(t, "INV-W1")
-	m := withDeletedOrders(t, storage.LevelMirrors)
+	m := withDeletedOrders(t, 21)
 	c := createMirror(10)
 	refused(t, m, c, OutcomeConflict)
 	c.ReuseOffsets = true
@@ -235,7 +235,7 @@ func TestRecoveryKeepsWhichGroupsHaveMoved(t *testing.T) {
 	changeMirrorGroup(t, m, "copied", group.Change{Kind: group.Store, Offsets: offsets, Copies: true})
 	changeMirrorGroup(t, m, "moved", group.Change{Kind: group.Store, Offsets: offsets})
 	want := map[string]bool{"copied": true, "moved": false, "only-in-the-backup": true}
-	b := m.View().Rebuild(storage.LevelMirrors)
+	b := m.View().Rebuild(21)
 	for name := range want {
 		if err := b.PutGroup(GroupID{uid(1), name}, &group.Change{Kind: group.Restore, Offsets: offsets}); err != nil {
 			t.Fatal(err)
@@ -255,7 +255,7 @@ func TestRecoveryKeepsWhichGroupsHaveMoved(t *testing.T) {
 func TestCheckpointIsStoredAndNeverPassesItsGroup(t *testing.T) {
 	inv.Covers(t, "INV-B33")
 	m := withMirror(t)
-	must(t, m, &AdoptLevel{Level: storage.LevelMirrorCheckpoints})
+	must(t, m, &AdoptLevel{Level: 22})
 	for i, c := range []struct {
 		kind                 group.Kind
 		offset, start, wants int64
@@ -276,7 +276,7 @@ func TestCheckpointIsStoredAndNeverPassesItsGroup(t *testing.T) {
 func TestCountOfLateRecordsNeverExpires(t *testing.T) {
 	inv.Covers(t, "INV-B32")
 	m := withMirror(t)
-	must(t, m, &AdoptLevel{Level: storage.LevelLateRecords})
+	must(t, m, &AdoptLevel{Level: 22})
 	must(t, m, &PromoteMirror{Name: "orders", UID: uid(1)})
 	for _, name := range []string{mirror.ReportGroup, "g"} {
 		must(t, m, &ChangeGroups{Changes: []GroupChange{{

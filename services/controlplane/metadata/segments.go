@@ -208,7 +208,7 @@ type SealSegment struct {
 	// Unused is the number of offsets without a record, in a copied range.
 	Unused uint64
 	// Controls is the number of control batches, or 0 if it is unknown. It requires
-	// storage.LevelControlCounts.
+	// feature level 10.
 	Controls uint8
 }
 

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/storage"
 )
 
 // beginReplacement creates "orders" as topic 5, and imports topic 1 in its place, up to the last
@@ -14,7 +13,7 @@ func beginReplacement() []Command {
 	begin := importTopic(10)
 	begin.Topic.RestoreTime, begin.Topic.Replaces = 960, uid(5)
 	return []Command{
-		&AdoptLevel{Level: storage.LevelReplacedTopics}, create("orders", 5), begin,
+		&AdoptLevel{Level: 23}, create("orders", 5), begin,
 		importSegments(0, importedSegment(1, 0, 30)),
 	}
 }

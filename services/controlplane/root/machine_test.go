@@ -495,7 +495,7 @@ func FuzzRestore(f *testing.F) {
 }
 
 func TestGenerationIsSkippedOnlyUpwardsAndWithinItsLimit(t *testing.T) {
-	s := &State{Level: storage.LevelSkippedGenerations, Brokers: []Broker{{ID: broker, Generation: MaxGeneration}}}
+	s := &State{Level: 21, Brokers: []Broker{{ID: broker, Generation: MaxGeneration}}}
 	for to, outcome := range map[uint32]Outcome{
 		1: OutcomeInvalid, MaxSkippedGeneration: OutcomeOK, MaxSkippedGeneration + 1: OutcomeInvalid,
 	} {

@@ -20,7 +20,7 @@ func dropKey(n byte) *SetSealingKey {
 
 func foundSealing() *Found {
 	found := founding(2)
-	found.Level, found.AccessSecret = storage.LevelSealedUsers, access.Secret{1}
+	found.Level, found.AccessSecret = 23, access.Secret{1}
 	return found
 }
 
@@ -49,10 +49,10 @@ func goldenSealingCommands() []Command {
 func TestSealingCommandsNeedTheirLevel(t *testing.T) {
 	for _, c := range []Command{storeKey(1), dropKey(1), restoreApp(1)} {
 		entry, err := Encode(c)
-		if err != nil || LevelOf(c) != storage.LevelSealedUsers {
-			t.Fatalf("%T: got level %d, %v; want %d", c, LevelOf(c), err, storage.LevelSealedUsers)
+		if err != nil || LevelOf(c) != 23 {
+			t.Fatalf("%T: got level %d, %v; want %d", c, LevelOf(c), err, 23)
 		}
-		if _, err := New(storage.LevelSealedUsers - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
+		if _, err := New(23 - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
 			t.Errorf("%T in an older version: got %v, want ErrNewerFormat", c, err)
 		}
 	}

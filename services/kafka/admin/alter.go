@@ -61,7 +61,7 @@ func (s service) plan(
 	if isRepeated && !t.Overrides.KafkaSizes {
 		delete(c, override.NameMessageBytes)
 	}
-	t.Overrides.ResolveUnits(c, storage.FloorLevel)
+	t.Overrides.ResolveUnits(c)
 	set, err := c.applyTo(t.Overrides)
 	if err != nil {
 		return set, err
@@ -83,7 +83,7 @@ func (s service) plan(
 			call.Warn(ctx, "accepted a topic setting that does not apply as declared", "topic", t.Name, "cause", text)
 		}
 	}
-	set = set.AfterDeclaring(t.Overrides, c, storage.FloorLevel)
+	set = set.AfterDeclaring(t.Overrides, c)
 	// A setting must not promise more than the topic's policy gives, such as more replicas.
 	changed := *t
 	changed.Overrides = set

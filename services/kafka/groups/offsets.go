@@ -95,7 +95,7 @@ func (s *Service) readTopic(ctx context.Context, name string, w *topicWork) (err
 	case w.stored == nil:
 		w.stored = &group.Group{}
 	case !w.stored.IsKafka():
-		w.stored = w.topic.ShowToKafka(w.stored, storage.FloorLevel)
+		w.stored = w.topic.ShowToKafka(w.stored)
 		if w.isUnjoined = w.stored.IsKafka(); !w.isUnjoined {
 			return group.ErrOtherKind
 		}
@@ -145,7 +145,7 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 		}
 		if err == nil { // unlike the read, the cache has outdated offsets as they are stored
 			id := metadata.GroupID{Topic: topics[i].topic.UID, Name: req.Group}
-			cached := topics[i].topic.ShowToKafka(s.deps.ControlPlane.CachedGroup(id), storage.FloorLevel)
+			cached := topics[i].topic.ShowToKafka(s.deps.ControlPlane.CachedGroup(id))
 			before[i] = cmp.Or(cached, new(group.Group)).Offsets
 		}
 		return err

@@ -145,7 +145,7 @@ func (s *Service) appendMarkers(
 		case err != nil:
 			return nil, err
 		default:
-			home, others := holders.PlanErasure()
+			home, others := holders.PlanTombstone()
 			marked = others
 			if home {
 				marked = append(marked, t.Partitions.HomeOf(key))

@@ -115,17 +115,14 @@ func TestEveryTopicSettingAddedLaterNeedsAFeatureLevel(t *testing.T) {
 		}
 		var s topicconfig.Settings
 		fillValue(t, reflect.ValueOf(&s).Elem().FieldByIndex(field.Index))
-		commands := []metadata.Command{
-			&metadata.CreateTopic{Settings: s}, &metadata.ImportTopic{Topic: &metadata.Topic{Settings: s}},
+		if topicconfig.Level(s) == storage.FirstLevel {
+			t.Errorf("Level ignores %s", field.Name)
 		}
-		update := &metadata.UpdateTopic{}
-		if v := reflect.ValueOf(update).Elem().FieldByName(field.Name); v.IsValid() {
+		var update topicconfig.Update
+		if v := reflect.ValueOf(&update).Elem().FieldByName(field.Name); v.IsValid() {
 			fillValue(t, v)
-			commands = append(commands, update)
-		}
-		for _, cmd := range commands {
-			if metadata.LevelOf(cmd) == storage.FirstLevel {
-				t.Errorf("LevelOf ignores %s in %T", field.Name, cmd)
+			if topicconfig.UpdateLevel(update) == storage.FirstLevel {
+				t.Errorf("UpdateLevel ignores %s", field.Name)
 			}
 		}
 	}

@@ -50,31 +50,28 @@ func TestPolicyNamesAndUnitsBecomeKafkas(t *testing.T) {
 	}
 }
 
-func TestTombstoneRetentionAppliesOnlyOnceItChangesAtItsLevel(t *testing.T) {
-	const level = storage.LevelOwnTombstones
+func TestTombstoneRetentionAppliesOnlyOnceItChanges(t *testing.T) {
 	policy := tiering.Policy{Compaction: true, TombstoneRetention: tiering.Max(time.Hour)}
-	var s Set
+	s := Set{Declared: NameTombstones + "=5000\n"} // stored by an earlier release
 	for _, step := range []struct {
 		changes string
-		level   storage.Level
 		want    time.Duration // 0 is off
 	}{
-		{"delete.retention.ms=5000", level - 1, time.Hour},
-		{"delete.retention.ms=+05000", level, time.Hour},
-		{"segment.ms=1", level, time.Hour},
-		{"delete.retention.ms=6000", level, 6 * time.Second},
-		{"delete.retention.ms=6000", level, 6 * time.Second},
-		{"delete.retention.ms=inherit", level, time.Hour},
-		{"delete.retention.ms=0", level, time.Second},
-		{"delete.retention.ms=" + Unlimited, level, 0},
-		{"cleanup.policy=delete", level, time.Hour},
+		{"delete.retention.ms=+05000", time.Hour},
+		{"segment.ms=1", time.Hour},
+		{"delete.retention.ms=6000", 6 * time.Second},
+		{"delete.retention.ms=6000", 6 * time.Second},
+		{"delete.retention.ms=inherit", time.Hour},
+		{"delete.retention.ms=0", time.Second},
+		{"delete.retention.ms=" + Unlimited, 0},
+		{"cleanup.policy=delete", time.Hour},
 	} {
 		next, err := s.With(parsePairs(step.changes))
 		if err != nil {
 			t.Fatal(err)
 		}
 		before := s
-		s = FromProto(next.AfterDeclaring(s, parsePairs(step.changes), step.level).ToProto())
+		s = FromProto(next.AfterDeclaring(s, parsePairs(step.changes)).ToProto())
 		want := tiering.Limit[time.Duration]{On: step.want != 0, Value: step.want}
 		if got := s.Apply(policy, 1, 0).TombstoneRetention; got != want {
 			t.Fatalf("after %s, tombstones stay for %+v, want %+v", step.changes, got, want)

@@ -64,7 +64,7 @@ func (d Declared) Level() storage.Level {
 	level := storage.LevelDeclaredSettings
 	for name, value := range d.All {
 		s, _ := FindSetting(name)
-		level = max(level, s.LevelOf(value))
+		level = max(level, s.levelOf(value))
 	}
 	return level
 }
@@ -193,8 +193,8 @@ func (d Declared) ListWarnings() (texts []string) {
 	for name, value := range d.All {
 		s, _ := FindSetting(name)
 		if _, hasUnit := ResolveSizeUnit(value); hasUnit && name == NameMessageBytes {
-			texts = append(texts, fmt.Sprintf("%s %.40q is ignored, because it was declared with a unit below feature "+
-				"level %d: declare a whole number, or run `malachi topic upgrade`", name, value, storage.LevelSizeUnits))
+			texts = append(texts, fmt.Sprintf("%s %.40q is ignored, because an earlier version stored it with its "+
+				"unit: declare a whole number, or run `malachi topic upgrade`", name, value))
 		} else if wanted := s.describeWanted(value); wanted != "" {
 			texts = append(texts, fmt.Sprintf("%s %.40q is invalid, and is ignored: want %s", name, value, wanted))
 		}

@@ -2,8 +2,6 @@ package override
 
 import (
 	"fmt"
-
-	"github.com/malachilog/malachi/storage"
 )
 
 // Some defaults and settings came after topics existed, and applying them to those topics could
@@ -19,18 +17,16 @@ type Legacy struct {
 	// Risk says which clients the upgrade can stop, or is empty.
 	Risk string
 
-	level storage.Level // that the upgrade needs
-	end   func(*Set)
+	end func(*Set)
 }
 
-// ListLegacy returns the differences of a topic with some partitions from a topic that is created
-// at a feature level.
-func (s Set) ListLegacy(partitions int, level storage.Level) (out []Legacy) {
+// ListLegacy returns the differences of a topic with some partitions from a new one.
+func (s Set) ListLegacy(partitions int) (out []Legacy) {
 	for _, l := range []*Legacy{
 		s.findLegacySize(partitions), s.findLegacyCodecs(partitions), s.findLegacyTombstones(),
 		s.findLegacyBytes(partitions),
 	} {
-		if l != nil && level >= l.level {
+		if l != nil {
 			out = append(out, *l)
 		}
 	}
@@ -38,12 +34,12 @@ func (s Set) ListLegacy(partitions int, level storage.Level) (out []Legacy) {
 }
 
 // Upgrade returns s without the differences that ListLegacy finds.
-func (s Set) Upgrade(partitions int, level storage.Level) Set {
-	for _, l := range s.ListLegacy(partitions, level) {
+func (s Set) Upgrade(partitions int) Set {
+	for _, l := range s.ListLegacy(partitions) {
 		l.end(&s)
 	}
 	// Beside an own compression this makes no difference yet, but would after its removal.
-	s.KafkaCodecs = s.KafkaCodecs || (partitions > 0 && level >= storage.LevelTopicCodecs)
+	s.KafkaCodecs = s.KafkaCodecs || partitions > 0
 	return s
 }
 
@@ -57,12 +53,11 @@ func (s Set) AfterConversion(wasPartitioned bool) Set {
 }
 
 func (s Set) findLegacySize(partitions int) *Legacy {
-	l := &Legacy{Setting: NameMessageBytes, level: storage.LevelLargeRecords, end: func(s *Set) { s.KafkaSizes = true }}
+	l := &Legacy{Setting: NameMessageBytes, end: func(s *Set) { s.KafkaSizes = true }}
 	declared := s.Declared.Find(NameMessageBytes)
 	bytes, hasUnit := ResolveSizeUnit(declared)
 	switch {
 	case hasUnit:
-		l.level = storage.LevelSizeUnits
 		l.end = func(s *Set) {
 			// The text can only be too long if the settings are at their limit, and then stays.
 			s.Declared, _ = s.Declared.with(NameMessageBytes, bytes)
@@ -72,21 +67,20 @@ func (s Set) findLegacySize(partitions int) *Legacy {
 	case partitions > 0 && !s.KafkaSizes:
 		l.Current = "limits each Kafka record as it limits a native one"
 		l.Upgraded = "accepts any Kafka batch that Kafka accepts by default"
-		l.Risk = "Kafka producers could write large records, which Go SDKs before 0.6.0 cannot read"
 		return l
 	default:
 		return nil
 	}
 	l.Current, l.Upgraded = "ignores the value "+declared, "applies it"
-	l.Risk = "batches above " + declared + " would be refused, and Go SDKs before 0.6.0 cannot read large records"
+	l.Risk = "batches above " + declared + " would be refused"
 	return l
 }
 
 func (s Set) findLegacyCodecs(partitions int) *Legacy {
 	l := &Legacy{
-		Setting: NameCompression, level: storage.LevelTopicCodecs,
-		Risk: "a Kafka consumer would stop at a batch whose codec it lacks",
-		end:  func(s *Set) { s.OwnCompression = s.hasCompression() },
+		Setting: NameCompression,
+		Risk:    "a Kafka consumer would stop at a batch whose codec it lacks",
+		end:     func(s *Set) { s.OwnCompression = s.hasCompression() },
 	}
 	switch declared := s.Declared.Find(NameCompression); {
 	case s.OwnCompression || declared == "uncompressed":
@@ -111,7 +105,6 @@ func (s Set) findLegacyTombstones() *Legacy {
 		Setting:  NameTombstones,
 		Current:  "ignores the value " + s.Declared.Find(NameTombstones),
 		Upgraded: "applies it",
-		level:    storage.LevelOwnTombstones,
 		end:      func(s *Set) { s.OwnTombstones = true },
 	}
 }

@@ -163,23 +163,22 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 	return s, nil
 }
 
-// AfterDeclaring completes s, which is before.With(changes), for a request at a feature level. Some
-// settings were only stored at earlier levels, and raising the level must not make them apply:
+// AfterDeclaring completes s, which is before.With(changes), for a request. Earlier releases
+// stored some settings without effect, and an upgrade must not make them apply:
 //
-//   - A size applies once it is declared again. It could refuse the batches of a running producer,
-//     or stop older consumers.
+//   - A size applies once it is declared again. It could refuse the batches of a running producer.
 //   - A retention of tombstones applies once its value changes. It deletes records, and tools
 //     repeat their declarations without anyone deciding so.
 //   - A compression applies to all consumers once its value changes. Some could lack its codec.
-func (s Set) AfterDeclaring(before Set, changes map[string]string, level storage.Level) Set {
+func (s Set) AfterDeclaring(before Set, changes map[string]string) Set {
 	changesCompression := s.Declared.Find(NameCompression) != before.Declared.Find(NameCompression)
-	if changesCompression && level >= storage.LevelTopicCodecs {
+	if changesCompression {
 		s.OwnCompression = s.hasCompression()
 	}
-	if DeclaresSize(changes) && level >= storage.LevelLargeRecords {
+	if DeclaresSize(changes) {
 		s.KafkaSizes = true
 	}
-	if s.changesTombstones(before) && level >= storage.LevelOwnTombstones {
+	if s.changesTombstones(before) {
 		s.OwnTombstones = true
 	}
 	return s

@@ -210,8 +210,8 @@ func FindSetting(name string) (Setting, bool) {
 	return settings[i], true
 }
 
-// LevelOf returns the feature level that declaring a value requires.
-func (s Setting) LevelOf(value string) storage.Level {
+// levelOf returns the feature level that declaring a value requires.
+func (s Setting) levelOf(value string) storage.Level {
 	if s.isLimit && value != Unlimited {
 		return storage.LevelKafka44Settings
 	}

@@ -8,21 +8,21 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
-	declare := func(s Set, name, value string, level storage.Level) Set {
+func TestSizeAppliesOnceItIsDeclaredAgain(t *testing.T) {
+	declare := func(s Set, name, value string) Set {
 		changes := map[string]string{name: value}
 		next, err := s.With(changes)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return next.AfterDeclaring(s, changes, level)
+		return next.AfterDeclaring(s, changes)
 	}
-	const level, policy = storage.LevelLargeRecords, batch.DefaultLimit
-	dormant := declare(Set{}, NameMessageBytes, "4000000", level-1)
-	active := declare(dormant, NameMessageBytes, "4000000", level)
-	removed := declare(active, NameMessageBytes, Inherit, level)
-	tooHigh := declare(Set{}, NameMessageBytes, Unlimited, level)
-	invalid := declare(Set{}, NameMessageBytes, "-5", level)
+	const policy = batch.DefaultLimit
+	dormant := Set{Declared: NameMessageBytes + "=4000000\n"}
+	active := declare(dormant, NameMessageBytes, "4000000")
+	removed := declare(active, NameMessageBytes, Inherit)
+	tooHigh := declare(Set{}, NameMessageBytes, Unlimited)
+	invalid := declare(Set{}, NameMessageBytes, "-5")
 	for name, c := range map[string]struct {
 		set    Set
 		policy batch.Limit
@@ -30,12 +30,12 @@ func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
 	}{
 		"an existing topic":    {Set{}, policy, Sizes{Record: policy}},
 		"a higher policy":      {Set{}, 2 << 20, Sizes{Record: 2 << 20, KafkaBatch: 2 << 20}},
-		"an earlier level":     {dormant, policy, Sizes{Record: policy}},
-		"another change since": {declare(dormant, NameMillis, "1", level), policy, Sizes{Record: policy}},
+		"an earlier release":   {dormant, policy, Sizes{Record: policy}},
+		"another change since": {declare(dormant, NameMillis, "1"), policy, Sizes{Record: policy}},
 		"declared again":       {active, 7 << 20, Sizes{4_000_000, 4_000_000, true}},
 		"removed":              {removed, policy, Sizes{policy, 1_048_588, false}},
 		"invalid":              {invalid, policy, Sizes{policy, 1_048_588, false}},
-		"zero":                 {declare(Set{}, NameMessageBytes, "0", level), policy, Sizes{1, 0, true}},
+		"zero":                 {declare(Set{}, NameMessageBytes, "0"), policy, Sizes{1, 0, true}},
 		"too high":             {tooHigh, policy, Sizes{batch.MaxLimit, storage.MaxBatchBytes, true}},
 	} {
 		if got := FromProto(c.set.ToProto()).Sizes(c.policy); got != c.want {

@@ -8,7 +8,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/policy/override"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
@@ -119,7 +118,7 @@ func findRules(t *testing.T, overrides map[string]string) (retainrules.Rules, ti
 	if err != nil {
 		t.Fatal(err)
 	}
-	set = set.AfterDeclaring(override.Set{}, overrides, storage.CurrentLevel)
+	set = set.AfterDeclaring(override.Set{}, overrides)
 	return retainrules.Of(set.Apply(tiering.Policy{Tiering: true}, 1, 0)), set.Declared.CompactionLag()
 }
 

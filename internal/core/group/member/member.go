@@ -205,10 +205,8 @@ func (s *State) MarkDelivered(item Item) {
 type Outcome int
 
 const (
-	// Failed means that it panicked, or stopped at a damaged batch.
+	// Failed means that it panicked, left the loop, was cancelled, or stopped at a damaged batch.
 	Failed Outcome = iota
-	// Stopped means that it left the loop, or was cancelled while it ran.
-	Stopped
 	// Finished means that it asked for the next item.
 	Finished
 	// Committed means that a transaction has stored its output together with BatchEnd.
@@ -220,7 +218,6 @@ func (s *State) EndDelivery(outcome Outcome) {
 	switch {
 	case outcome == Finished:
 		s.markProcessed()
-	case outcome == Stopped && s.cfg.Manual: // the application may still acknowledge it
 	case outcome == Committed:
 		s.Acknowledge()
 		s.committed = s.serial

@@ -99,9 +99,6 @@ func TestTableSurvivesASnapshotButNotARecovery(t *testing.T) {
 	if got := restored.View().KafkaGroup("g"); !reflect.DeepEqual(got, w.stored()) {
 		t.Errorf("got %+v, want %+v", got, w.stored())
 	}
-	if level := restored.View().Level(); level != storage.LevelConsumerProtocol {
-		t.Errorf("the shard has the feature level %d", level)
-	}
 	recovered, err := restored.View().Rebuild(storage.CurrentLevel).Finish()
 	wantError(t, err, nil)
 	if got := recovered.KafkaGroup("g"); got.CountMembers() > 0 || got.Generation < w.stored().Generation+1000 {
