@@ -46,7 +46,11 @@ func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error
 // support. It is idempotent. Errors: storage.ErrConflict (a broker has not, or a policy is invalid
 // at that level), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
-	if err := c.core.raiseLevel(ctx, to); err != nil {
+	st, err := c.core.readRoot(ctx)
+	if err == nil {
+		err = c.core.raiseLevel(ctx, st, to)
+	}
+	if err != nil {
 		return fmt.Errorf("raise the feature level to %d: %w", to, err)
 	}
 	return nil
@@ -55,11 +59,8 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 // errPolicyBlocksLevel marks a raise that only a change of a policy can make possible.
 var errPolicyBlocksLevel = errors.New("change the policy first")
 
-func (c *Core) raiseLevel(ctx context.Context, to storage.Level) error {
-	st, err := c.readRoot(ctx)
-	if err != nil {
-		return err
-	}
+// raiseLevel needs the state from a linearizable read.
+func (c *Core) raiseLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	raise := &root.SetLevel{Expect: st.Level, To: to}
 	if to > st.Level {
 		if older := listOlderBrokers(st, to); older != "" {
@@ -124,8 +125,10 @@ func (c *Core) reachFloor(ctx context.Context) error {
 				logged = waits
 			}
 			c.leaveRootToOlderBrokers(ctx)
-		} else if isReached, err := c.raiseToFloor(ctx); isReached || err != nil {
-			return err
+		} else if st, err := c.readRoot(ctx); err == nil {
+			if isReached, err := c.raiseToFloor(ctx, st); isReached || err != nil {
+				return err
+			}
 		}
 		select {
 		case <-changed:
@@ -140,13 +143,15 @@ func (c *Core) reachFloor(ctx context.Context) error {
 }
 
 // raiseToFloor makes one attempt. It returns an error only if a retry cannot succeed.
-func (c *Core) raiseToFloor(ctx context.Context) (isReached bool, _ error) {
-	from := c.CachedState().Level
-	err := c.raiseLevel(ctx, storage.FloorLevel)
+func (c *Core) raiseToFloor(ctx context.Context, st *root.State) (isReached bool, _ error) {
+	if st.Level >= storage.FloorLevel {
+		return true, nil
+	}
+	err := c.raiseLevel(ctx, st, storage.FloorLevel)
 	switch {
 	case err == nil:
 		c.log.InfoContext(ctx, "raised the cluster's feature level to the lowest that this version supports",
-			"from", from, "to", storage.FloorLevel)
+			"from", st.Level, "to", storage.FloorLevel)
 		return true, nil
 	case errors.Is(err, errPolicyBlocksLevel):
 		return false, fmt.Errorf("%w: this version needs feature level %d; the previous version can still start, "+

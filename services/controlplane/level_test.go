@@ -148,12 +148,11 @@ func TestPolicyThatBlocksTheFloorLeavesThePreviousVersionAbleToStart(t *testing.
 	inv.Covers(t, "INV-M18")
 	n := newNode(t)
 	c := n.openBelowFloor()
-	// No release has stored a policy that is invalid at the floor, so the test publishes one.
+	// No release has stored a policy that is invalid at the floor, so the test invents one.
 	st := *c.CachedState()
 	st.Policies = slices.Clone(st.Policies)
 	st.Policies[0].Settings.SegmentMaxAge = new(time.Millisecond)
-	c.root.publish(&st)
-	if _, err := c.raiseToFloor(t.Context()); !errors.Is(err, storage.ErrDataDirRefused) ||
+	if _, err := c.raiseToFloor(t.Context(), &st); !errors.Is(err, storage.ErrDataDirRefused) ||
 		!strings.Contains(err.Error(), root.DefaultPolicy) {
 		t.Errorf("got %v, want a refusal that names the policy", err)
 	}
