@@ -1,6 +1,7 @@
 package compactor_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"strconv"
@@ -161,7 +162,6 @@ func TestTrimmedPartitionDoesNotHideTheHistoryOfAnother(t *testing.T) {
 				tier.Trim{Topic: name, KafkaOffsets: map[int32]int64{partition: offset}})
 			f.must(err)
 		}
-		f.dateDeletions()
 		f.StartAll()
 		f.write("old")
 		Pass(time.Millisecond)
@@ -188,11 +188,6 @@ func findKey(layout partition.Topic, homes ...int32) string {
 			return key
 		}
 	}
-}
-
-// dateDeletions raises the shard's level, as a broker does before its next command.
-func (f *fixture) dateDeletions() {
-	f.MustApply(&metadata.AdoptLevel{Level: storage.CurrentLevel})
 }
 
 func (f *fixture) trimPartition(number int32) {
@@ -253,7 +248,6 @@ func TestKeyThatMovedAtAnUnknownTimeStaysDeleted(t *testing.T) {
 func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
 		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
-		f.dateDeletions()
 		f.StartAll()
 		f.trimPartition(2)
 		f.expectLast(stays, "stays")
@@ -262,15 +256,36 @@ func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
 }
 
 func TestMovedKeyHasAGapAfterAnUndatedDeletion(t *testing.T) {
-	bubble(t, func(_ *testing.T, f *fixture) {
+	bubble(t, func(t *testing.T, f *fixture) {
 		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
 		f.MustApply(&metadata.AdvanceStart{
 			TopicName: name, Topic: f.uid, Range: f.topic().Partition(2).Head().ID, Start: 1, Time: 1,
 		})
+		f.forgetDeletionTimes(t)
 		f.StartAll()
 		f.expectLast(stays, "stays")
 		f.expectLast(moved, "old TRIMMED")
 	})
+}
+
+// forgetDeletionTimes gives the topic the state that releases before 0.6.0 have stored.
+func (f *fixture) forgetDeletionTimes(t *testing.T) {
+	var ranges []*metadata.Range
+	for _, r := range f.topic().Ranges() {
+		undated := *r
+		undated.ExpiredUntil = 0
+		ranges = append(ranges, &undated)
+	}
+	rebuild := f.View().Rebuild(storage.FloorLevel)
+	rebuild.Put(f.topic().WithRecoveredRanges(ranges, 1))
+	view, err := rebuild.Finish()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var snapshot bytes.Buffer
+	if err := errors.Join(view.WriteSnapshot(&snapshot), f.Machine.Restore(&snapshot)); err != nil {
+		t.Fatal(err)
+	}
 }
 
 func TestEarlierDeletionRefusesNoLookupAfterARestore(t *testing.T) {
@@ -279,7 +294,6 @@ func TestEarlierDeletionRefusesNoLookupAfterARestore(t *testing.T) {
 			bubble(t, func(_ *testing.T, f *fixture) {
 				f.Policy.Compaction = false
 				f.recreate(2)
-				f.dateDeletions()
 				f.StartAll()
 				f.put(1, "gone", "v")
 				f.trimPartition(1)
