@@ -1,6 +1,7 @@
 package upgrade
 
 import (
+	"encoding/json"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 
 	connectrpc "connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
+	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -133,10 +135,24 @@ func TestRestoresReleasedUsers(t *testing.T) {
 			}
 			b.malachi(b.Binary, "--key-file", key, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")
 			users := describeUsers(t, connectAs(t, b, testKey(bootstrapKey)))
-			checkContains(t, "users", users, before.Access.Users)
+			checkContains(t, "users", users, withoutVersions(t, before.Access.Users))
 			if err := identify(t, b, testKey(revokedKey)); err == nil || !strings.Contains(err.Error(), "key") {
 				t.Errorf("the revoked key gets %v, want a refusal", err)
 			}
 		})
 	}
+}
+
+// withoutVersions drops the versions of the users, which a restore renumbers.
+func withoutVersions(t *testing.T, users []json.RawMessage) (out []json.RawMessage) {
+	t.Helper()
+	for _, encoded := range users {
+		var user v1.User
+		if err := protojson.Unmarshal(encoded, &user); err != nil {
+			t.Fatal(err)
+		}
+		user.Version = 0
+		out = append(out, toJSON(t, &user))
+	}
+	return out
 }
