@@ -16,7 +16,7 @@ import (
 const (
 	// stopRoundInterval is the pause between the rounds of a broker that waits to stop.
 	stopRoundInterval = 500 * time.Millisecond
-	// stopRoundTimeout bounds a round. Version 0.5.0 can take a second to respond.
+	// stopRoundTimeout bounds a round.
 	stopRoundTimeout = 2 * time.Second
 	// resumeInterval is the pause between the attempts to settle an unfinished scale-in.
 	resumeInterval = 2 * time.Second
@@ -124,7 +124,7 @@ func (b *Broker) askStopPhase(ctx context.Context, id storage.BrokerID) departur
 		return p
 	}
 	p.Responds = true
-	p.Ready = res.GetNotReady() == "" && !b.isDegraded(id) // with a hung disk, 0.5.0 reports nothing
+	p.Ready = res.GetNotReady() == "" && !b.isDegraded(id)
 	p.Phase = departure.Phase(res.GetStopPhase())
 	return p
 }

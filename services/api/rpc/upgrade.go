@@ -15,8 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrNoUpgrade means that an upgrade got another response: the broker runs an earlier version or is
-// still starting, or a proxy is in between.
+// ErrNoUpgrade means that an upgrade got another response: the broker is still starting, or a proxy
+// is in between.
 var ErrNoUpgrade = errors.New("the upgrade was refused")
 
 // Upgrade is a protocol that takes over an HTTP/1.1 connection between brokers.

@@ -100,7 +100,7 @@ func (s *Service) Report() *space.Report {
 	return s.own
 }
 
-// Observe takes the result of a probe. The report of a starting or older broker is nil.
+// Observe takes the result of a probe. The report of a starting broker is nil.
 func (s *Service) Observe(id storage.BrokerID, r *space.Report, failure error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -19,7 +19,7 @@ func ProbePeer(
 	ctx context.Context, c *connect.Client, dial machine.DialFunc, raftAddress func() (string, bool),
 ) (Report, error) {
 	res, err := intrav1connect.NewHealthServiceClient(c).Probe(ctx, &intrav1.ProbeRequest{})
-	if connect.CodeOf(err) == connect.CodeUnimplemented { // it is starting, or an older version
+	if connect.CodeOf(err) == connect.CodeUnimplemented { // it is starting
 		return Report{}, nil
 	}
 	if err != nil {

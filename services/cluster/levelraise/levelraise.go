@@ -33,8 +33,8 @@ const (
 // Config identifies this broker.
 type Config struct {
 	Self storage.BrokerID
-	// UpgradeTime is its first start with a version that supports storage.CurrentLevel, not counting
-	// those before a downgrade.
+	// UpgradeTime is its first start with a version that supports storage.CurrentLevel, not
+	// counting those before a downgrade.
 	UpgradeTime storage.Time
 }
 

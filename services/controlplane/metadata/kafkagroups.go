@@ -168,8 +168,8 @@ func (t *Topic) FindUncommitted(r *Range, committed group.Offsets) (storage.Offs
 	return storage.Offset(max(next, r.Partition.Base) - r.Partition.Base), next >= 0
 }
 
-// ShowToKafka returns g, which may be nil, as Kafka clients see it. The position of a group that was
-// only ever reset becomes their offsets.
+// ShowToKafka returns g, which may be nil, as Kafka clients see it. The position of a group that
+// was only ever reset becomes their offsets.
 func (t *Topic) ShowToKafka(g *group.Group) *group.Group {
 	if t.Partitions.Count == 0 || !g.IsUnjoined() {
 		return g

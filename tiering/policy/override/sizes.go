@@ -38,8 +38,8 @@ func ResolveSizeUnit(text string) (bytes string, hasUnit bool) {
 	return bytes, true
 }
 
-// ResolveUnits replaces a new size with a unit by its bytes, in changes for s.With. Earlier releases
-// stored such a size without effect, and it must stay so when a tool repeats it.
+// ResolveUnits replaces a new size with a unit by its bytes, in changes for s.With. Earlier
+// releases stored such a size without effect, and it must stay so when a tool repeats it.
 func (s Set) ResolveUnits(changes map[string]string) {
 	text := changes[NameMessageBytes]
 	bytes, hasUnit := ResolveSizeUnit(text)

@@ -39,7 +39,6 @@ guessing it.`,
 		if err := checkKnownFields(backup); err != nil {
 			return err
 		}
-		// Empty fields are left out, because an older CLI refuses a field that it lacks.
 		encoded, err := protojson.Marshal(backup)
 		if err != nil {
 			return err
