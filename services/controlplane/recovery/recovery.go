@@ -276,6 +276,9 @@ func (s *survivor) planGroups(req Request) (out Report, err error) {
 	if len(req.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
 		return out, errQuorum
 	}
+	if err := checkReachesFloor(s.node.CachedState().Level, own); err != nil {
+		return out, err
+	}
 	// Each group must be recovered by exactly one survivor. Both assignments below give the same
 	// result on every survivor, but only the comparison of positions finds the newest replica.
 	var groups []Assignment
@@ -318,6 +321,20 @@ func checkSplits(r Report) error {
 				"positions in --positions: %w",
 				ErrNotCompared, r.Groups[0].Broker, raft.GroupName(g.Source), storage.ErrConflict)
 		}
+	}
+	return nil
+}
+
+// checkReachesFloor refuses a recovery that could leave a cluster that no version starts (INV-M18).
+// A recovered shard is at the floor, which an older version refuses. The root group rises past its
+// lost brokers only if it is recovered too, and otherwise this version would wait for them.
+func checkReachesFloor(level storage.Level, own Position) error {
+	keepsRoot := slices.ContainsFunc(own.Groups, func(g GroupPosition) bool {
+		return g.Shard == raft.RootShard && g.Quorum
+	})
+	if keepsRoot && level < storage.FloorLevel {
+		return fmt.Errorf("the cluster is at feature level %d, and its root group still has a quorum: recover it "+
+			"with the version that it last ran, and upgrade afterwards: %w", level, storage.ErrConflict)
 	}
 	return nil
 }

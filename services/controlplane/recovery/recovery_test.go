@@ -1,8 +1,11 @@
 package recovery
 
 import (
+	"errors"
 	"testing"
 
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -22,6 +25,23 @@ func TestRecoverWaitsForGroups(t *testing.T) {
 		s := &survivor{node: replayingNode{vnodes: vnodes}}
 		if got := s.isRootReplayed(); got != (vnodes != nil) {
 			t.Errorf("with shards %v: ready = %v", vnodes, got)
+		}
+	}
+}
+
+func TestShardsAreNotRecoveredPastARootBelowTheFloor(t *testing.T) {
+	inv.Covers(t, "INV-M18")
+	for _, c := range []struct {
+		level                storage.Level
+		keepsRoot, isRefused bool
+	}{
+		{storage.FloorLevel - 1, true, true},
+		{storage.FloorLevel - 1, false, false},
+		{storage.FloorLevel, true, false},
+	} {
+		own := Position{Groups: []GroupPosition{{Shard: raft.RootShard, Quorum: c.keepsRoot}, {Shard: raft.VnodeShard}}}
+		if err := checkReachesFloor(c.level, own); errors.Is(err, storage.ErrConflict) != c.isRefused {
+			t.Errorf("%+v: got %v", c, err)
 		}
 	}
 }
