@@ -1,6 +1,7 @@
 package upgrade
 
 import (
+	"bytes"
 	"fmt"
 	"os/exec"
 	"path/filepath"
@@ -89,12 +90,34 @@ func TestLostBrokerOfAnOlderClusterCanBeDecommissioned(t *testing.T) {
 	shareBucket(t, replacement.Broker, filepath.Join(filepath.Dir(all[0].Dir), "bucket"))
 	replacement.Binary = older
 	replacement.Start()
+	checkWaitingBrokerCountsAsDown(t, survivors[0], survivors[1], lost)
 	survivors[1].malachi(older, "broker", "decommission", lost)
 	awaitBrokerCount(t, older, survivors[1], 3)
 	survivors[0].Stop()
 	survivors[0].Binary = newer
 	survivors[0].Start()
 	checkFrozenCluster(t, said, survivors[0])
+}
+
+// checkWaitingBrokerCountsAsDown upgrades a broker too early, and then downgrades it again.
+func checkWaitingBrokerCountsAsDown(t *testing.T, upgraded, serving *broker, lost string) {
+	t.Helper()
+	upgraded.Stop()
+	upgraded.Binary = testhost.Binary(t)
+	launchAndAwaitAdvice(t, lost, upgraded)
+	testwait.NoError(t, "the older version does not rely on the waiting broker", func() error {
+		out, err := exec.CommandContext(t.Context(), serving.Binary, "--server", serving.URL(), "cluster", "status").
+			Output()
+		if err == nil &&
+			(!bytes.Contains(out, []byte("awaits_upgrade")) || bytes.Contains(out, []byte("any one broker"))) {
+			err = fmt.Errorf("got this status:\n%s", out)
+		}
+		return err
+	})
+	upgraded.Signal(syscall.SIGTERM)
+	upgraded.Wait()
+	upgraded.Binary = serving.Binary
+	upgraded.Start()
 }
 
 // awaitBrokerCount uses the CLI of a release, because this version's clients refuse a cluster below

@@ -150,6 +150,8 @@ type Broker struct {
 	restartOnce sync.Once
 	ready       atomic.Bool
 	raftFull    atomic.Bool // the disk of the Raft log is full
+	// awaitsUpgrade is set while older brokers keep the cluster below the floor.
+	awaitsUpgrade atomic.Bool
 }
 
 // Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and

@@ -44,7 +44,13 @@ func (b *Broker) gossipStorageState(ctx context.Context) error {
 		case <-ticker.C:
 		}
 		b.raftFull.Store(b.cp.Status().Full)
+		b.awaitsUpgrade.Store(b.cp.DescribeFloorWait() != "")
 		state := b.storageState().Name
+		if state == stateAwaitsUpgrade {
+			// Only this state keeps older versions from placing replicas on a live broker, and from
+			// counting it as redundancy.
+			state = stateFailed
+		}
 		if state == b.meta.State || (state == stateServing && b.meta.State == "") {
 			continue
 		}

@@ -139,6 +139,8 @@ const (
 	stateFull     = "disk_full"
 	stateHung     = "disk_hung"
 	stateDegraded = "degraded"
+	// stateAwaitsUpgrade is seen only by brokers that serve below the floor.
+	stateAwaitsUpgrade = "awaits_upgrade_of_other_brokers"
 )
 
 // versionOf returns the version of an online broker, or "".
@@ -177,6 +179,8 @@ func (b *Broker) storageState() admin.State {
 	switch {
 	case b.store.Failed() != nil:
 		s.Name = stateFailed
+	case b.awaitsUpgrade.Load():
+		s.Name = stateAwaitsUpgrade
 	case b.checkDiskFull(), b.raftFull.Load():
 		s.Name = stateFull
 	case monitored && b.isDegraded(b.self):

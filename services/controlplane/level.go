@@ -104,8 +104,9 @@ func (c *Core) DescribeFloorWait() string {
 		"when these brokers have started with version %[3]s or later: %[4]s. Stop ALL brokers, and then start them "+
 		"all with this version; restarting them one at a time stops writes until the last has started. For an "+
 		"upgrade without downtime, start the previous version here again, and upgrade all brokers to %[3]s first. "+
-		"If a listed broker is permanently lost, start the previous version on all others, decommission the lost "+
-		"broker, and upgrade again", st.Level, storage.FloorLevel, storage.FloorRelease, older)
+		"If a listed broker is permanently lost, start the previous version on all others and on a replacement, "+
+		"decommission the lost broker, wait until it has left, and upgrade again. Until then, this broker counts "+
+		"as down", st.Level, storage.FloorLevel, storage.FloorRelease, older)
 }
 
 // reachFloor returns when the cluster is at storage.FloorLevel or above. It raises the level as
