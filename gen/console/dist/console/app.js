@@ -107,6 +107,10 @@ there are fewer brokers than the replication factor. A broker without room for a
 count: [free its disk](#malachidiskfull), or add another broker. \`malachi cluster status\` shows the
 progress.
 
+If no broker is offline, search the brokers' logs for "local replica of an open segment is
+unusable". A segment with too few usable replicas cannot be replaced, and its next write
+[blocks the range](#malachirangesblocked).
+
 ### MalachiRedundancyLow
 
 Raft groups or segments have fewer live replicas, or span fewer zones, than their policy and the
