@@ -66,12 +66,15 @@ type Service struct {
 	saveTurn     chan struct{}                // holds a value while the postponement is replaced
 }
 
-// Open reads the stored postponement. It returns storage.ErrDataDirRefused if that is damaged,
-// because ignoring it could end the possibility of a downgrade.
-func Open(cfg Config, deps Deps) (*Service, error) {
-	p, err := loadPostponement(deps.Data)
-	if err != nil {
-		return nil, err
+// Open reads the stored postponement, unless the level cannot rise. It returns
+// storage.ErrDataDirRefused if that is damaged, because ignoring it could end the possibility of a
+// downgrade.
+func Open(cfg Config, deps Deps) (_ *Service, err error) {
+	var p Postponement
+	if deps.ControlPlane.CachedState().Level < storage.CurrentLevel {
+		if p, err = loadPostponement(deps.Data); err != nil {
+			return nil, err
+		}
 	}
 	s := &Service{cfg: cfg, deps: deps, saveTurn: make(chan struct{}, 1)}
 	s.postponement.Store(&p)
@@ -92,7 +95,12 @@ func (s *Service) Run(ctx context.Context) {
 		case schedule.isDue:
 			s.deps.Logger.InfoContext(ctx, "raised the feature level; the cluster cannot be downgraded below it",
 				"feature_level", schedule.Next)
-		case schedule.Next != 0 && schedule != logged:
+		case schedule.Next == 0, schedule == logged:
+		case schedule.silent != 0 && schedule.RiseTime < now():
+			s.deps.Logger.WarnContext(ctx, "the feature level cannot rise until a broker responds or is decommissioned",
+				"feature_level", schedule.Next, "broker", schedule.silent.String())
+			logged = schedule
+		default:
 			s.deps.Logger.InfoContext(ctx, "the feature level will rise automatically, which prevents a downgrade",
 				"feature_level", schedule.Next, "at", time.Unix(0, int64(schedule.RiseTime)).UTC())
 			logged = schedule
@@ -143,17 +151,17 @@ func (s *Service) Postpone(ctx context.Context, d time.Duration) (Schedule, erro
 		return Schedule{}, err
 	}
 	s.exchangeWithAll(ctx, st) // learns of the postponement to replace
-	before := s.newOwnReport()
 	p := Postponement{
 		Level: st.Level, Until: now() + storage.Time(d),
-		RequestTime: max(now(), before.postponement.RequestTime+1), // another broker's clock can be ahead
+		RequestTime: max(now(), s.postponement.Load().RequestTime+1), // another broker's clock can be ahead
 	}
 	if err := s.keepNewer(p); err != nil {
 		return Schedule{}, err
 	}
 	// From here on, this broker refuses its consent. Another broker may still act on an earlier
-	// consent, so its attempt must end before the level is read (INV-M19).
-	if newReport(st.Level, before.upgradeTime, before.postponement, now()).consents {
+	// consent, so its attempt must end before the level is read (INV-M19). The former postponement
+	// does not count here, because it can be that of a call that is still waiting.
+	if newReport(st.Level, s.cfg.UpgradeTime, Postponement{}, now()).consents {
 		if err := pause.For(ctx, attemptTimeout); err != nil {
 			return Schedule{}, err
 		}

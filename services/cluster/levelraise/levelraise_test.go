@@ -150,8 +150,10 @@ func (c *cluster) start(id storage.BrokerID, supported storage.Level) {
 	if n.upgradeTime == 0 {
 		n.upgradeTime = now()
 	}
+	c.mu.Unlock() // Open reads the state
 	s, err := Open(Config{Self: id, UpgradeTime: n.upgradeTime},
 		Deps{ControlPlane: c, Data: n.fs, Exchange: c.exchange, Logger: slog.New(slog.DiscardHandler)})
+	c.mu.Lock()
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -217,6 +219,19 @@ func TestLevelRisesADayAfterTheLastUpgrade(t *testing.T) {
 		c.pass(20 * time.Hour)
 		c.upgradeAll() // a restart does not delay the raise
 		c.expectRiseAfter(4 * time.Hour)
+	})
+}
+
+func TestOfflineBrokerDoesNotMakeTheAnnouncedTimeTooLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 3)
+		c.upgradeAll()
+		c.pass(20 * time.Hour)
+		c.upgradeAll()
+		c.stop(3)
+		if left := time.Duration(c.serviceOf(1).Describe(t.Context()).RiseTime - now()); left != 4*time.Hour {
+			t.Errorf("the raise is announced in %v, want 4h", left)
+		}
 	})
 }
 
@@ -304,7 +319,7 @@ func TestDamagedPostponementIsRefused(t *testing.T) {
 	if err := vfs.ReplaceWith(fs, postponementFile, []byte(`{"level":2`)); err != nil {
 		t.Fatal(err)
 	}
-	_, err := Open(Config{}, Deps{Data: fs})
+	_, err := Open(Config{}, Deps{Data: fs, ControlPlane: &cluster{st: &root.State{Level: oldLevel}}})
 	if !errors.Is(err, storage.ErrDataDirRefused) || !strings.Contains(err.Error(), postponementFile) {
 		t.Errorf("got %v, want a refusal that names the file", err)
 	}

@@ -56,12 +56,14 @@ type Schedule struct {
 	Level storage.Level
 	// Next is the highest level that every broker supports, or 0 if that is not above Level.
 	Next storage.Level
-	// RiseTime is the earliest time of the raise, if Next is set.
+	// RiseTime is the earliest time of the raise, if Next is set. A broker that has not responded
+	// can only make it later.
 	RiseTime storage.Time
 	// PostponedUntil is 0 unless a postponement is in effect.
 	PostponedUntil storage.Time
 
-	isDue bool
+	isDue  bool
+	silent storage.BrokerID // one of the brokers that have not responded, or 0
 }
 
 // plan returns the schedule of a cluster, from the reports of the brokers that have responded and
@@ -83,10 +85,11 @@ func plan(st *root.State, reports map[storage.BrokerID]report, p Postponement, n
 			continue // admitted, but never started
 		}
 		r, hasResponded := reports[b.ID]
-		if !hasResponded {
-			r.upgradeTime = b.RegisterTime // its upgrade was no later than its last start
+		if hasResponded {
+			s.RiseTime = max(s.RiseTime, r.upgradeTime+storage.Time(Delay))
+		} else {
+			s.silent = b.ID
 		}
-		s.RiseTime = max(s.RiseTime, r.upgradeTime+storage.Time(Delay))
 		s.isDue = s.isDue && r.consents
 	}
 	return s

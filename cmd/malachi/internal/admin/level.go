@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -42,6 +43,10 @@ broker that runs the new version.`,
 			req = &v1.RaiseLevelRequest{Level: n}
 		}
 		res, err := session.CallAdmin(cmd, "cluster level", api.RaiseLevel, req)
+		if err != nil && req.GetPostpone() != nil && strings.Contains(err.Error(), "level 0:") {
+			// The last release ignores the postponement, and refuses the missing level.
+			return exit.Usage("this broker is not upgraded yet: use --server with one that runs the new version")
+		}
 		if err != nil {
 			return err
 		}
@@ -56,7 +61,8 @@ func describeNextRaise(res *v1.RaiseLevelResponse) string {
 	case rises != nil:
 		return ", and raises it automatically at " + rises.AsTime().Format(time.RFC3339)
 	case postponed != nil:
-		return ", and keeps it at least until " + postponed.AsTime().Format(time.RFC3339)
+		return ", and keeps it at least until " + postponed.AsTime().Format(time.RFC3339) +
+			". Only upgraded brokers store that, so repeat the command if you replace all of them"
 	}
 	return ""
 }
