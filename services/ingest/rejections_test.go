@@ -207,8 +207,8 @@ func TestUndecodableBytesCostOnlyTheirRecord(t *testing.T) {
 		{"utf-16le", "a\x00\xfd\xff", "a\ufffd", false},
 		{"ISO-2022-JP", "\x1b$B$\"\x1b(B", "あ", false},
 		{"ISO-8859-1", "\xe9\x00", "é\x00", false},
-		{"ISO-8859-1", "\xe9\né", "é", true},
-		{"windows-1251", "\xe4\xe0\nда", "да", true},
+		{"ISO-8859-1", "a\né", "a", true},
+		{"windows-1251", "a\nда", "a", true},
 		{"utf-8", "\ufffd\n\xe9", "\ufffd", true},
 		{"gbk", "\xcf\xb5\xcd\xb3 ok", "系统 ok", false}, // it is valid UTF-8 too
 	} {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"io"
 	"strings"
+	"unicode"
 	"unicode/utf8"
 
 	"golang.org/x/text/encoding"
@@ -20,10 +21,9 @@ type Decoded struct {
 	Text []byte
 	// failure says why Text has invalid UTF-8. It is nil if no encoding was stated.
 	failure error
-	// charset is set if the declaration must be checked against each record that is not ASCII.
-	charset string
-	// singleByte is the encoding of charset, or nil if that is not supported.
-	singleByte *charmap.Charmap
+	// unconverted says why Text was not converted from its declared charset. It applies to each
+	// record that is not ASCII.
+	unconverted error
 }
 
 // Decode converts text to UTF-8 from the encoding of its byte order mark, or else from a declared
@@ -51,16 +51,74 @@ func Decode(text []byte, charset string, reserve func(bytes int) error) (Decoded
 		from, err = htmlindex.Get(compact) // such as latin-1
 	}
 	if err != nil || from == encoding.Replacement {
-		return Decoded{Text: text, charset: charset}, nil
+		advice := "convert the text to UTF-8"
+		if utf8.Valid(text) {
+			advice = "if the text is UTF-8, declare charset=utf-8"
+		}
+		return Decoded{Text: text, unconverted: invalid("charset %.40q is not supported: %s", charset, advice)}, nil
 	}
-	if name, _ := htmlindex.Name(from); strings.HasPrefix(name, "utf-16") && len(text) > 0 && isNarrow(text) {
-		return Decoded{}, refuseUTF8(charset)
+	if name, _ := htmlindex.Name(from); strings.HasPrefix(name, "utf-16") {
+		if err := checkUTF16(text, name, charset); err != nil {
+			return Decoded{}, err
+		}
+	} else if isMislabeledUTF8(text, from) {
+		return Decoded{Text: text, unconverted: refuseUTF8(charset)}, nil
 	}
-	out, err := convert(text, from, notValid, reserve)
-	if singleByte, ok := from.(*charmap.Charmap); ok {
-		out.charset, out.singleByte = charset, singleByte
+	return convert(text, from, notValid, reserve)
+}
+
+// checkUTF16 refuses text that contradicts charset, which stands for the named form of UTF-16.
+func checkUTF16(text []byte, name, charset string) error {
+	if len(text) > 0 && isNarrow(text) {
+		return refuseUTF8(charset)
 	}
-	return out, err
+	if found := findWide(text); found != "" && !strings.EqualFold(found, name) {
+		return invalid("it looks like %s, but charset %.40q is read as %s: "+
+			"correct the charset, or add a byte order mark", found, charset, strings.ToUpper(name))
+	}
+	return nil
+}
+
+// isMislabeledUTF8 reports whether a body is UTF-8 although it is declared as from. Most charsets
+// define almost any sequence of bytes, so a conversion would not show the mistake.
+//
+// A body that is not valid UTF-8 confirms its declaration. A short word in another charset can be
+// valid UTF-8 by chance, so validity counts only with a sequence that such words rarely form.
+func isMislabeledUTF8(body []byte, from encoding.Encoding) bool {
+	if !utf8.Valid(body) {
+		return false
+	}
+	if from == charmap.Windows1252 { // also ISO-8859-1, which many HTTP libraries declare whatever they send
+		return !isASCII(body)
+	}
+	// By chance, a word forms up to three characters of two bytes in a charset such as GBK, and
+	// one character of two or three bytes in a charset of single bytes.
+	_, isSingleByte := from.(*charmap.Charmap)
+	maxRun := 3
+	if isSingleByte {
+		maxRun = 1
+	}
+	run, previous := 0, ' '
+	for _, r := range string(body) {
+		if run++; r < utf8.RuneSelf {
+			run = 0
+		}
+		if run > maxRun || isSymbol(r) || (!isSingleByte && utf8.RuneLen(r) > 2) ||
+			isAccentedPair(previous, r) || isAccentedPair(r, previous) {
+			return true
+		}
+		previous = r
+	}
+	return false
+}
+
+// isSymbol reports whether r is typographic punctuation, or a symbol such as € or an emoji.
+func isSymbol(r rune) bool { return (r >= 0x2000 && r <= 0x27ff) || (r >= 0x1f000 && r <= 0x1faff) }
+
+// isAccentedPair reports whether plain is an ASCII letter, and accented another letter of a
+// European Latin alphabet.
+func isAccentedPair(plain, accented rune) bool {
+	return accented >= 'À' && accented <= 'ſ' && plain < utf8.RuneSelf && unicode.IsLetter(plain)
 }
 
 // isNarrow reports whether text is UTF-8, and has none of the NUL bytes that UTF-16 would have.
@@ -93,10 +151,13 @@ func convert(text []byte, from encoding.Encoding, failure error, reserve func(in
 
 // Check returns an error if a record from Text contradicts its stated encoding.
 func (d Decoded) Check(record []byte) error {
-	if err := d.checkCharset(record); err != nil || d.failure == nil || utf8.Valid(record) {
-		return err
+	if d.unconverted != nil && !isASCII(record) {
+		return d.unconverted
 	}
-	return d.failure
+	if d.failure != nil && !utf8.Valid(record) {
+		return d.failure
+	}
+	return nil
 }
 
 // CheckTranscoded is Check for a record in which invalid UTF-8 has become U+FFFD.
@@ -105,22 +166,6 @@ func (d Decoded) CheckTranscoded(record []byte) error {
 		return d.failure
 	}
 	return d.Check(record)
-}
-
-func (d Decoded) checkCharset(record []byte) error {
-	if d.charset == "" || isASCII(record) {
-		return nil
-	}
-	if d.singleByte == nil {
-		return invalid("charset %.40q is not supported: convert the text to UTF-8", d.charset)
-	}
-	// Many HTTP libraries declare ISO-8859-1 whatever they send. A charset of single bytes defines
-	// almost any sequence, so only this shows the mistake.
-	sent, _ := encoding.ReplaceUnsupported(d.singleByte.NewEncoder()).Bytes(record)
-	if !isASCII(sent) && utf8.Valid(sent) {
-		return refuseUTF8(d.charset)
-	}
-	return nil
 }
 
 func isASCII(b []byte) bool {

@@ -2,9 +2,6 @@ package textinput
 
 import (
 	"bytes"
-	"regexp"
-	"strings"
-	"unicode/utf8"
 
 	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
@@ -64,63 +61,4 @@ func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (written, read int
 		copy(out, bytes.ReplaceAll(out, []byte("\ufffd"), []byte("\xff\xff\xff")))
 	}
 	return written, read, err
-}
-
-// wideASCII matches an ASCII character with the NUL bytes that UTF-16 or UTF-32 adds to it.
-var wideASCII = regexp.MustCompile(`[\t\r -~]\x00(?:\x00\x00)?`)
-
-// checkNotWide refuses input that starts like UTF-16 or UTF-32 without a byte order mark. Nothing
-// says how to convert it, and a split at each LF byte would garble it. Other text with NUL bytes
-// passes.
-func checkNotWide(head []byte) error {
-	const sampleBytes, minCharacters, minTextBytes = 1024, 2, 8
-	head = head[:min(len(head), sampleBytes)]
-	if bytes.IndexByte(head, 0) < 0 {
-		return nil
-	}
-	// Most of a first line in a Latin script consists of such characters.
-	line, _, _ := bytes.Cut(head, []byte("\n"))
-	matches, covered := wideASCII.FindAllIndex(line, -1), 0
-	for _, m := range matches {
-		covered += m[1] - m[0]
-	}
-	if len(matches) >= minCharacters && 3*covered > 2*len(line) {
-		return refuseWide(matches[0][0], matches[0][1]-matches[0][0])
-	}
-	if len(line) >= minTextBytes && isUTF8Text(line) { // a shorter one can end at a part of a character
-		return nil
-	}
-	// A first line in another script is not UTF-8 text, and has a newline of two bytes.
-	for at := 0; at+2 <= len(head); at += 2 {
-		switch string(head[at : at+2]) {
-		case "\x00\x00":
-			return nil
-		case "\n\x00", "\x00\n":
-			if !isUTF8Text(head[:at]) {
-				return refuseWide(bytes.IndexByte(head[at:], '\n'), 2)
-			}
-			return nil
-		}
-	}
-	return nil
-}
-
-// isUTF8Text reports whether b is UTF-8 without binary control characters other than NUL.
-func isUTF8Text(b []byte) bool {
-	return utf8.Valid(b) && !isBinary([]byte(strings.NewReplacer("\x00", "", "\n", "").Replace(string(b))))
-}
-
-// refuseWide names an encoding by the width of a character and the position of its low byte.
-func refuseWide(lowByte, width int) error {
-	name := "UTF-16"
-	if width == 4 {
-		name = "UTF-32"
-	}
-	if lowByte%width == 0 {
-		name += "LE"
-	} else {
-		name += "BE"
-	}
-	return EncodingError{invalid("it looks like %s without a byte order mark: "+
-		"convert the file, such as with iconv -f %s -t UTF-8", name, name)}
 }

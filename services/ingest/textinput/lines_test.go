@@ -91,6 +91,12 @@ func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 		"\x00\x00\x00\x00after a truncation\n":                   "",
 		"terminated.\x00\nterminated\x00\n":                      "",
 		"a log line\n\x01\x02\xff\x00\n":                         "",
+		"caf\xe9 au lait\n\x00rest\n":                            "",
+		"caf\xe9s\x00\nbar\x00\n":                                "",
+		"\xcc\xe8\xf0!\n\x00\xe4\xe0\n":                          "", // Windows-1251
+		"\n\x00h\x00i\x00\n\x00":                                 "UTF-16LE",
+		"a\x00\n\x00h\x00i\x00\n\x00":                            "UTF-16LE",
+		"\n\x00\x1f\x04@\x048\x04\n\x00":                         "UTF-16LE",
 		"sleep\x001\x002\x00\n":                                  "",
 		"a\x00\x00\x00b\x00\x00\x00\r\x00\x00\x00\n\x00\x00\x00": "UTF-32LE",
 		"\x00\x00\x00a\x00\x00\x00b\x00\x00\x00\n":               "UTF-32BE",
