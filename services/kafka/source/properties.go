@@ -40,21 +40,29 @@ func parseProperties(data []byte) (map[string]string, error) {
 	loader := properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}
 	parsed, err := loader.LoadBytes([]byte(text))
 	if err != nil {
-		place := "a line"
-		if m := errorLine.FindStringSubmatch(err.Error()); m != nil {
-			place = "line " + m[1]
-		}
-		return nil, invalid(`%s: want NAME=VALUE, in which \u has four hexadecimal digits: write a backslash as \\`,
-			place)
+		return nil, explainSyntaxError(err)
 	}
 	all := parsed.Map()
-	for name, value := range all {
-		if settingName.MatchString(name) && strings.ContainsRune(value, utf8.RuneError) {
-			return nil, invalid(`a value has an invalid character: save the file as UTF-8, ` +
-				`and write a character above U+FFFF as it is, not with \u`)
+	for _, name := range parsed.Keys() {
+		// Any other name may be a part of a secret, and is ignored.
+		if settingName.MatchString(name) && strings.ContainsRune(all[name], utf8.RuneError) {
+			return nil, invalid(`the value of %s has an invalid character: save the file as UTF-8, `+
+				`and write a character above U+FFFF as it is, not with \u`, name)
 		}
 	}
 	return all, nil
+}
+
+// explainSyntaxError replaces an error of the library.
+func explainSyntaxError(err error) error {
+	place := "a line"
+	if m := errorLine.FindStringSubmatch(err.Error()); m != nil {
+		place = "line " + m[1]
+	}
+	if strings.HasSuffix(err.Error(), "invalid unicode literal") {
+		return invalid(`%s: \u needs four hexadecimal digits: write a backslash as \\`, place)
+	}
+	return invalid("%s: the name is missing: want NAME=VALUE, or a comment that starts with #", place)
 }
 
 var errMalformedJAAS = invalid(`sasl.jaas.config: want MODULE required username="NAME" password="PASSWORD"; ` +
