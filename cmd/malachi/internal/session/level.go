@@ -38,6 +38,22 @@ func (s *Session) checkLevel(ctx context.Context, request any) error {
 		topic = r.GetName()
 	case *v1.PreviewTopicRequest:
 		topic = r.GetUpdate().GetName()
+	case *v1.CreateTokenRequest:
+		topic = findTokenTopic(r)
 	}
 	return s.CheckLevel(ctx, topic)
+}
+
+// findTokenTopic returns a topic that a token is to read or write, or "" if it has only patterns.
+// The token's creator must have that grant too.
+func findTokenTopic(r *v1.CreateTokenRequest) string {
+	keys, grants := r.GetKeys(), r.GetGrants()
+	for _, topic := range slices.Concat(
+		keys.GetRead().GetTopics(), keys.GetWrite().GetTopics(), grants.GetRead(), grants.GetWrite(),
+	) {
+		if !strings.Contains(topic, "*") {
+			return topic
+		}
+	}
+	return ""
 }
