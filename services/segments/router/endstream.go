@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -88,16 +89,21 @@ func (s *tails) streamLoop(ctx context.Context, e *endStream) {
 		if ctx.Err() != nil || errors.Is(err, errStreamUnused) { // neither says anything about the primary
 			return
 		}
+		isRefused := errors.Is(err, rpc.ErrNoUpgrade)
 		err = fmt.Errorf("broker %s is unreachable: %w: %s", e.primary, storage.ErrUnavailable, err.Error())
 		failed := s.failStream(e, err)
 		if len(failed) == 0 {
 			return
 		}
-		s.supervisor.Guard(ctx, "tail-stream", func() {
-			for _, id := range failed {
-				s.reportFailure(id, err)
-			}
-		})
+		// A primary behind a proxy that refuses upgrades can be healthy, and a seal would not help.
+		// If it does not serve a segment, the reads of the consumers report that.
+		if !isRefused {
+			s.supervisor.Guard(ctx, "tail-stream", func() {
+				for _, id := range failed {
+					s.reportFailure(id, err)
+				}
+			})
+		}
 		if time.Since(began) > tailPause {
 			backoff.Reset()
 		}

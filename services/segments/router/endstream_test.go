@@ -221,6 +221,9 @@ func TestStreamThatAStartingPrimaryRefusesIsRetried(t *testing.T) {
 		if got := listWoken(woken); !slices.Equal(got, []int{1}) {
 			t.Errorf("%v were woken, want 1", got)
 		}
+		if len(p.reported) != 0 {
+			t.Errorf("the refusals requested %d seals, want none", len(p.reported))
+		}
 	})
 }
 
