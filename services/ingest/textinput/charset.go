@@ -113,7 +113,9 @@ func isMislabeledUTF8(body []byte, from encoding.Encoding) bool {
 }
 
 // isSymbol reports whether r is typographic punctuation, or a symbol such as € or an emoji.
-func isSymbol(r rune) bool { return (r >= 0x2000 && r <= 0x27ff) || (r >= 0x1f000 && r <= 0x1faff) }
+func isSymbol(r rune) bool {
+	return (r >= 0x2000 && r <= 0x27ff) || (r >= 0x1f000 && r <= 0x1faff) || strings.ContainsRune("\u00a0«»©®°£", r)
+}
 
 // isAccentedPair reports whether plain is an ASCII letter, and accented another letter of a
 // European Latin alphabet.

@@ -57,7 +57,9 @@ func TestUTF8InAnotherCharsetIsRefused(t *testing.T) {
 		"gbk", "gb18030", "shift_jis", "euc-jp", "euc-kr", "big5", "ibm866", "windows-1251", "iso-8859-2", "iso-8859-1",
 		"utf8mb4", "utf-8-sig", "cp65001",
 	} {
-		for _, text := range []string{`{"a":"你好世界"}`, "订单成功", "오류", "café", "Über", "Привет", "5 €", "ok 🙂"} {
+		for _, text := range []string{
+			`{"a":"你好世界"}`, "订单成功", "오류", "café", "Über", "Привет", "5 €", "25°C", "ok 🙂",
+		} {
 			if _, err := decodeLines(text, charset); !strings.Contains(fmt.Sprint(err), "declare charset=utf-8") {
 				t.Errorf("%q as %s: got %v, want the advice to declare UTF-8", text, charset, err)
 			}
