@@ -180,6 +180,7 @@ func (b *Broker) newRouter(zoneMap *zones.Map) *router.Router {
 		Damaged:     b.repair.Upkeep.Damaged,
 		RequestSeal: b.coord.RequestSeal,
 		Supervisor:  b.supervisor,
+		Logger:      b.log,
 	})
 }
 

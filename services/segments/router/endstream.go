@@ -80,9 +80,14 @@ func (s *tails) dropIfUnused(t *tail) (dropped bool) {
 	return dropped
 }
 
+// refusalWarningInterval is how long a primary may refuse streams before each warning. It exceeds
+// the time for which a broker usually refuses them while it starts.
+const refusalWarningInterval = time.Minute
+
 // streamLoop reconnects for as long as the stream has tails.
 func (s *tails) streamLoop(ctx context.Context, e *endStream) {
 	backoff := pause.Backoff{First: firstTailPause, Max: tailPause}
+	warnAt := time.Now().Add(refusalWarningInterval)
 	for {
 		began, err := time.Now(), storage.ErrUnavailable // after a panic
 		s.supervisor.Guard(ctx, "tail-stream", func() { err = s.runConnection(ctx, e) })
@@ -90,6 +95,13 @@ func (s *tails) streamLoop(ctx context.Context, e *endStream) {
 			return
 		}
 		isRefused := errors.Is(err, rpc.ErrNoUpgrade)
+		if now := time.Now(); !isRefused {
+			warnAt = now.Add(refusalWarningInterval)
+		} else if now.After(warnAt) {
+			warnAt = now.Add(refusalWarningInterval)
+			s.log.WarnContext(ctx, "a broker keeps refusing HTTP upgrades, which delays consumers by up to a second: "+
+				"allow upgrades in any proxy between the brokers", "primary", e.primary, "error", err)
+		}
 		err = fmt.Errorf("broker %s is unreachable: %w: %s", e.primary, storage.ErrUnavailable, err.Error())
 		failed := s.failStream(e, err)
 		if len(failed) == 0 {

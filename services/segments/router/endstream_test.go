@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"slices"
 	"sync"
@@ -210,12 +211,27 @@ func TestRefusedSegmentKeepsWakingItsWatchers(t *testing.T) {
 	})
 }
 
+// lineCounter counts the lines of a log.
+type lineCounter struct{ atomic.Int64 }
+
+func (c *lineCounter) Write(line []byte) (int, error) {
+	c.Add(1)
+	return len(line), nil
+}
+
 func TestStreamThatAStartingPrimaryRefusesIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p, s := streamFromPrimary(t)
-		p.refusal = rpc.ErrNoUpgrade
+		var log lineCounter
+		p.refusal, s.log = rpc.ErrNoUpgrade, slog.New(slog.NewTextHandler(&log, nil))
 		woken := watchSegments(s, 2)
-		synctest.Sleep(time.Minute)
+		synctest.Sleep(refusalWarningInterval / 2)
+		for want := range int64(3) {
+			if got := log.Load(); got != want {
+				t.Errorf("got %d warnings, want %d", got, want)
+			}
+			synctest.Sleep(refusalWarningInterval)
+		}
 		p.change(func() { p.refusal, p.ends[remoteSegment(1).ID] = nil, wire.End{Committed: 8} })
 		synctest.Sleep(2 * tailPause)
 		if got := listWoken(woken); !slices.Equal(got, []int{1}) {

@@ -14,6 +14,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -106,6 +107,8 @@ type Deps struct {
 	RequestSeal func(storage.SegmentID, replication.Reason)
 	// Supervisor reports the panics of background work. It is optional.
 	Supervisor *jobs.Supervisor
+	// Logger is optional.
+	Logger *slog.Logger
 }
 
 // Router locates the replicas of a segment from its metadata and calls them.
@@ -130,8 +133,8 @@ func New(cfg Config, deps Deps) *Router {
 	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[forwarderKey]*forwarder{}}
 	r.tails = &tails{
 		connect: r.connectToPrimary, reportFailure: r.reportPrimaryFailure, start: r.work.Start,
-		supervisor: deps.Supervisor,
-		bySegment:  map[storage.SegmentID]*tail{}, streams: map[storage.BrokerID]*endStream{},
+		supervisor: deps.Supervisor, log: cmp.Or(deps.Logger, slog.New(slog.DiscardHandler)),
+		bySegment: map[storage.SegmentID]*tail{}, streams: map[storage.BrokerID]*endStream{},
 	}
 	return r
 }

@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"sync"
 	"time"
@@ -32,6 +33,7 @@ type tails struct {
 	start         func(func(context.Context)) bool
 
 	supervisor *jobs.Supervisor
+	log        *slog.Logger
 
 	mu        sync.Mutex
 	bySegment map[storage.SegmentID]*tail
