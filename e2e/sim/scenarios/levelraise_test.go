@@ -7,16 +7,20 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 )
 
 func TestLevelRisesWhenTheStatusSays(t *testing.T) {
 	inv.Covers(t, "INV-M19")
-	skipIfShort(t)
-	// Rare heartbeats keep a simulated day cheap. The timers of the raise have their defaults.
-	slow := func(cfg *broker.Config) { cfg.ElectionTimeout = 10 * time.Second }
-	simulate(t, setup{level: storage.FloorLevel, configure: slow}, func(f *fixture) {
+	simulate(t, setup{level: storage.FloorLevel}, func(f *fixture) {
+		// Most of the day passes while the brokers are stopped, which costs no CPU time.
+		restartAfter := func(d time.Duration) {
+			for _, b := range f.Brokers() {
+				b.Stop()
+			}
+			f.Sleep(d)
+			f.start(f.Brokers()...)
+		}
 		status := func() *v1.GetClusterStatusResponse {
 			return call(f, f.admin().GetClusterStatus, &v1.GetClusterStatusRequest{IncludeHealth: true})
 		}
@@ -32,9 +36,7 @@ func TestLevelRisesWhenTheStatusSays(t *testing.T) {
 			}
 		}
 
-		f.Sleep(time.Hour)
-		f.Brokers()[1].Stop()
-		f.start(f.Brokers()[1])
+		restartAfter(time.Hour)
 		if got := status().GetLevelRisesAt().AsTime(); !got.Equal(rises) {
 			f.t.Errorf("after a restart, the level rises at %v, want %v", got, rises)
 		}
@@ -43,11 +45,12 @@ func TestLevelRisesWhenTheStatusSays(t *testing.T) {
 		if !postponed.After(rises) {
 			f.t.Fatalf("after the postponement, the level rises at %v, want a time after %v", postponed, rises)
 		}
-		f.Sleep(time.Until(postponed) - time.Minute)
+		restartAfter(time.Until(postponed) - 5*time.Minute) // the first day has ended by then
+		f.Sleep(time.Until(postponed) - time.Second)
 		if got := status().GetLevel(); got != int32(storage.FloorLevel) {
 			f.t.Fatalf("before the postponed time, the level is %d, want %d", got, storage.FloorLevel)
 		}
-		f.Sleep(3 * time.Minute)
+		f.Sleep(time.Minute + 5*time.Second)
 		if got := status(); got.GetLevel() != int32(storage.CurrentLevel) || got.GetLevelRisesAt() != nil {
 			f.t.Errorf("got the level %d and a raise at %v, want %d and none",
 				got.GetLevel(), got.GetLevelRisesAt(), storage.CurrentLevel)
