@@ -60,6 +60,9 @@ linters:
     rules:
       - path: _test\.go
         linters: [errcheck, bodyclose]
+      # S2 is a released format of batches, so its successor cannot replace it.
+      - linters: [staticcheck]
+        text: s2\.Encode is deprecated
       - path-except: ^services/
         linters: [sloglint]
       # "ErrFenced: the segment's replica is fenced" says what it is in fewer words.

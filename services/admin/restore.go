@@ -91,7 +91,7 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 // PlanRestore lists what can be restored from a bucket.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
-	want, err := s.parseRestoreOptions(ctx, req)
+	want, err := s.parseRestoreOptions(req)
 	if err != nil {
 		return nil, err
 	}
@@ -193,7 +193,7 @@ type restoreRequest interface {
 
 const maxRestoreIDBytes = 64
 
-func (s *Service) parseRestoreOptions(ctx context.Context, req restoreRequest) (restore.Options, error) {
+func (s *Service) parseRestoreOptions(req restoreRequest) (restore.Options, error) {
 	if n := len(req.GetRestoreId()); n > maxRestoreIDBytes {
 		return restore.Options{}, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"restore_id has %d bytes: want at most %d", n, maxRestoreIDBytes)
@@ -341,7 +341,7 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	if req.GetRewindGroups() && req.GetCompleteTime() == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "rewind_groups needs complete_time: see PlanRestore")
 	}
-	want, err := s.parseRestoreOptions(ctx, req)
+	want, err := s.parseRestoreOptions(req)
 	if err != nil {
 		return nil, err
 	}

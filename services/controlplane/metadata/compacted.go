@@ -16,8 +16,6 @@ import (
 // Compacted returns the details of a compacted segment, or nil for any other entry.
 func (s *Segment) Compacted() *compaction.Segment { return s.sharedDetails().Compacted }
 
-func (s *Segment) hasReplacedBytes() bool { return s.Compacted().HasReplacedBytes() }
-
 // CompactedAt returns the compacted segment that covers a seq, or nil.
 func (r *Range) CompactedAt(seq uint32) *Segment {
 	i := r.closedIndex(seq)

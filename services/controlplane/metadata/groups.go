@@ -78,10 +78,6 @@ func (c *ChangeGroups) hasFreeGroupName() bool {
 	})
 }
 
-func announcesAttempt(c GroupChange) bool {
-	return slices.ContainsFunc(c.Commits, func(w group.Commit) bool { return w.Attempt })
-}
-
 // routingName reports none, because each change has its own topic, which planGroupChange checks.
 func (*ChangeGroups) routingName() (string, bool) { return "", false }
 

@@ -212,8 +212,6 @@ type SealSegment struct {
 	Controls uint8
 }
 
-func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
-
 func (c *SealSegment) routingName() (string, bool) { return c.TopicName, true }
 
 func (c *SealSegment) encodeTo(p *intrav1.MetadataCommand) {

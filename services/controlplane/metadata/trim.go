@@ -60,5 +60,3 @@ func (r *Range) FirstVisible() storage.Offset {
 	}
 	return first
 }
-
-func (r *Range) hidesRecords() bool { return r.Trimmed > 0 }

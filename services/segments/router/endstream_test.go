@@ -125,7 +125,11 @@ func TestSegmentsOfAPrimaryShareOneStream(t *testing.T) {
 			t.Errorf("the segments %v were woken, and the end is %d; want only 42, and 8", got, end)
 		}
 		if len(p.connections) != 1 || len(p.reported) != 0 {
-			t.Errorf("got %d connections and %d failures, want only one connection", len(p.connections), len(p.reported))
+			t.Errorf(
+				"got %d connections and %d failures, want only one connection",
+				len(p.connections),
+				len(p.reported),
+			)
 		}
 	})
 }

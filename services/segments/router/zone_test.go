@@ -100,7 +100,11 @@ func TestSlowLocalReplicaIsNotOffered(t *testing.T) {
 		r := InZone{New(Config{Self: 2}, Deps{Local: replica, Store: replica, Near: never, Impaired: never})}
 		defer r.work.Stop()
 		_, r.tails = streamFromPrimary(t)
-		seg := &metadata.Segment{ID: remoteSegment(1).ID, State: metadata.SegmentOpen, Replicas: []storage.BrokerID{1, 2}}
+		seg := &metadata.Segment{
+			ID:       remoteSegment(1).ID,
+			State:    metadata.SegmentOpen,
+			Replicas: []storage.BrokerID{1, 2},
+		}
 		r.Watch(seg, 7, tasks.Signal(make(chan struct{}, 1)))
 		synctest.Wait()
 		_, before := r.FindLocalEnd(seg, 0)

@@ -215,10 +215,10 @@ const (
 
 // EndDelivery records the outcome for the delivered item or batch.
 func (s *State) EndDelivery(outcome Outcome) {
-	switch {
-	case outcome == Finished:
+	switch outcome {
+	case Finished:
 		s.markProcessed()
-	case outcome == Committed:
+	case Committed:
 		s.Acknowledge()
 		s.committed = s.serial
 	default:
