@@ -82,29 +82,36 @@ func checkUTF16(text []byte, name, charset string) error {
 // isMislabeledUTF8 reports whether a body is UTF-8 although it is declared as from. Most charsets
 // define almost any sequence of bytes, so a conversion would not show the mistake.
 //
-// A body that is not valid UTF-8 confirms its declaration. A short word in another charset can be
-// valid UTF-8 by chance, so validity counts only with a sequence that such words rarely form.
+// A short word in another charset can be valid UTF-8 by chance, so validity counts only with a
+// sequence that such words rarely form.
 func isMislabeledUTF8(body []byte, from encoding.Encoding) bool {
+	if from == charmap.Windows1252 { // also ISO-8859-1, which many HTTP libraries declare whatever they send
+		return isMostlyUTF8(body)
+	}
 	if !utf8.Valid(body) {
 		return false
 	}
-	if from == charmap.Windows1252 { // also ISO-8859-1, which many HTTP libraries declare whatever they send
-		return !isASCII(body)
-	}
-	// By chance, a word forms up to three characters of two bytes in a charset such as GBK, and
+	// By chance, a word forms up to three characters of one script in a charset such as GBK, and
 	// one character of two or three bytes in a charset of single bytes.
 	_, isSingleByte := from.(*charmap.Charmap)
-	maxRun := 3
-	if isSingleByte {
-		maxRun = 1
-	}
 	run, previous := 0, ' '
-	for _, r := range string(body) {
-		if run++; r < utf8.RuneSelf {
-			run = 0
+	for len(body) > 0 {
+		r, size := utf8.DecodeRune(body)
+		body = body[size:]
+		next := ' '
+		if len(body) > 0 {
+			next, _ = utf8.DecodeRune(body)
 		}
-		if run > maxRun || isSymbol(r) || (!isSingleByte && utf8.RuneLen(r) > 2) ||
-			isAccentedPair(previous, r) || isAccentedPair(r, previous) {
+		switch {
+		case r < utf8.RuneSelf:
+			run = 0
+		case !isSingleByte && r>>8 != previous>>8: // another block of Unicode
+			run = 1
+		default:
+			run++
+		}
+		isLongRun := run > 3 || (isSingleByte && run > 1)
+		if isLongRun || isSymbol(r) || (!isSingleByte && size > 2) || isInLatinWord(previous, r, next) {
 			return true
 		}
 		previous = r
@@ -112,22 +119,43 @@ func isMislabeledUTF8(body []byte, from encoding.Encoding) bool {
 	return false
 }
 
-// isSymbol reports whether r is typographic punctuation, or a symbol such as € or an emoji.
-func isSymbol(r rune) bool {
-	return (r >= 0x2000 && r <= 0x27ff) || (r >= 0x1f000 && r <= 0x1faff) || strings.ContainsRune("\u00a0«»©®°£", r)
+// isMostlyUTF8 reports whether body has more valid multi-byte sequences than invalid bytes. A line
+// that was cut within a character thus does not make the other lines pass for another charset.
+func isMostlyUTF8(body []byte) bool {
+	balance := 0
+	for len(body) > 0 {
+		r, size := utf8.DecodeRune(body)
+		if size > 1 {
+			balance++
+		} else if r == utf8.RuneError {
+			balance--
+		}
+		body = body[size:]
+	}
+	return balance > 0
 }
 
-// isAccentedPair reports whether plain is an ASCII letter, and accented another letter of a
-// European Latin alphabet.
-func isAccentedPair(plain, accented rune) bool {
-	return accented >= 'À' && accented <= 'ſ' && plain < utf8.RuneSelf && unicode.IsLetter(plain)
+// isSymbol reports whether r is typographic punctuation, or a symbol such as € or an emoji.
+func isSymbol(r rune) bool {
+	return (r >= 0x2000 && r <= 0x27ff) || (r >= 0x1f000 && r <= 0x1faff) || strings.ContainsRune("\u00a0«»©®°£µ²±×", r)
+}
+
+// isInLatinWord reports whether r is an accented letter of a European Latin alphabet, beside an
+// ASCII letter and no character of another script.
+func isInLatinWord(before, r, after rune) bool {
+	isASCIILetter := func(r rune) bool { return r < utf8.RuneSelf && unicode.IsLetter(r) }
+	const lastLatin = 'ſ'
+	return r >= 'À' && max(before, r, after) <= lastLatin && (isASCIILetter(before) || isASCIILetter(after))
 }
 
 // isNarrow reports whether text is UTF-8, and has none of the NUL bytes that UTF-16 would have.
 func isNarrow(text []byte) bool { return bytes.IndexByte(text, 0) < 0 && utf8.Valid(text) }
 
 func refuseUTF8(charset string) error {
-	return invalid("it is UTF-8, but its declared charset is %.40q: declare charset=utf-8", charset)
+	return invalid(
+		"it looks like UTF-8, but its declared charset is %.40q: send UTF-8, and declare charset=utf-8",
+		charset,
+	)
 }
 
 func expectUTF8(text []byte, failure error) Decoded {

@@ -33,7 +33,7 @@ func decodeLines(body, charset string) (string, error) {
 // Most of these texts are valid UTF-8 too, or have a line that is.
 func TestShortWordsAreReadInTheirDeclaredCharset(t *testing.T) {
 	for charset, texts := range map[string][]string{
-		"gbk":          {"系统 ok", "目录 /tmp", "状态=200", "图片", "为什么", "订单成功"},
+		"gbk":          {"系统 ok", "目录 /tmp", "状态=200", "图片", "为什么", "订单成功", "系统状态", "未知状态", "CPU模式"},
 		"shift_jis":    {"ﾃｷ", "東京", "茫然\nはい\n"},
 		"euc-kr":       {"체크", "책", "오류"},
 		"big5":         {"簿", "羅", "系統"},
@@ -58,12 +58,19 @@ func TestUTF8InAnotherCharsetIsRefused(t *testing.T) {
 		"utf8mb4", "utf-8-sig", "cp65001",
 	} {
 		for _, text := range []string{
-			`{"a":"你好世界"}`, "订单成功", "오류", "café", "Über", "Привет", "5 €", "25°C", "ok 🙂",
+			`{"a":"你好世界"}`, "订单成功", "오류", "café", "Über", "Привет", "5 €", "25°C", "5 µs", "ok 🙂",
 		} {
 			if _, err := decodeLines(text, charset); !strings.Contains(fmt.Sprint(err), "declare charset=utf-8") {
 				t.Errorf("%q as %s: got %v, want the advice to declare UTF-8", text, charset, err)
 			}
 		}
+	}
+}
+
+func TestCutCharacterDoesNotMakeUTF8PassForLatin1(t *testing.T) {
+	_, err := decodeLines("café\nMüller\ncaf\xc3\n", "iso-8859-1")
+	if !strings.Contains(fmt.Sprint(err), "declare charset=utf-8") {
+		t.Errorf("got %v, want the advice to declare UTF-8", err)
 	}
 }
 
