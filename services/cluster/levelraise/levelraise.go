@@ -11,6 +11,7 @@
 package levelraise
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -158,6 +159,7 @@ func (s *Service) Postpone(ctx context.Context, d time.Duration) (Schedule, erro
 	if err := s.keepNewer(p); err != nil {
 		return Schedule{}, err
 	}
+	var barrierErr error
 	// From here on, this broker refuses its consent. Another broker may still act on an earlier
 	// consent, so its attempt must end before the level is read (INV-M19). The former postponement
 	// does not count here, because it can be that of a call that is still waiting.
@@ -165,8 +167,12 @@ func (s *Service) Postpone(ctx context.Context, d time.Duration) (Schedule, erro
 		if err := pause.For(ctx, attemptTimeout); err != nil {
 			return Schedule{}, err
 		}
+		// A proposal can commit after its attempt has timed out. This raise to the present level
+		// changes nothing, and commits after every proposal that the leader has.
+		barrierErr = s.deps.ControlPlane.RaiseLevel(ctx, st.Level)
 	}
-	if st, err = s.readPostponableState(ctx); err != nil {
+	st, err = s.readPostponableState(ctx)
+	if err = cmp.Or(err, barrierErr); err != nil {
 		return Schedule{}, err
 	}
 	return s.exchangeWithAll(ctx, st), nil

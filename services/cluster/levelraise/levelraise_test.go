@@ -14,7 +14,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testutil/testseed"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -31,6 +30,7 @@ const (
 type cluster struct {
 	t           *testing.T
 	commitDelay time.Duration // of a raise
+	logTurn     chan struct{}
 
 	mu       sync.Mutex
 	st       *root.State
@@ -49,6 +49,7 @@ type node struct {
 // newCluster starts brokers with the IDs 1 to n, all on the old version.
 func newCluster(t *testing.T, n storage.BrokerID) *cluster {
 	c := &cluster{t: t, st: &root.State{Level: oldLevel}, nodes: map[storage.BrokerID]*node{}}
+	c.logTurn = make(chan struct{}, 1)
 	for id := range n {
 		c.start(id+1, oldLevel)
 	}
@@ -75,10 +76,11 @@ func (c *cluster) CachedState() *root.State {
 
 func (c *cluster) ReadState(context.Context) (*root.State, error) { return c.CachedState(), nil }
 
-func (c *cluster) RaiseLevel(ctx context.Context, to storage.Level) error {
-	if err := pause.For(ctx, c.commitDelay); err != nil {
-		return err
-	}
+// RaiseLevel commits proposals in their order, and even if their callers have given up.
+func (c *cluster) RaiseLevel(_ context.Context, to storage.Level) error {
+	c.logTurn <- struct{}{}
+	defer func() { <-c.logTurn }()
+	<-time.After(c.commitDelay)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if slices.ContainsFunc(c.st.Brokers, func(b root.Broker) bool { return b.AdvertisedLevel < to }) {
@@ -284,7 +286,7 @@ func TestPostponementFailsIfARaiseWasInFlight(t *testing.T) {
 	inv.Covers(t, "INV-M19")
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
-		c.commitDelay = 2 * time.Second
+		c.commitDelay = 3 * attemptTimeout
 		c.upgradeAll()
 		c.pass(day + time.Second)
 		c.expectLevel(oldLevel, "before the raise is committed")
