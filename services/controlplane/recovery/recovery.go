@@ -276,9 +276,6 @@ func (s *survivor) planGroups(req Request) (out Report, err error) {
 	if len(req.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
 		return out, errQuorum
 	}
-	if err := checkReachesFloor(s.node.CachedState().Level, own); err != nil {
-		return out, err
-	}
 	// Each group must be recovered by exactly one survivor. Both assignments below give the same
 	// result on every survivor, but only the comparison of positions finds the newest replica.
 	var groups []Assignment
@@ -297,6 +294,9 @@ func (s *survivor) planGroups(req Request) (out Report, err error) {
 	}
 	if !slices.ContainsFunc(groups, func(a Assignment) bool { return !a.Quorum }) {
 		return out, errQuorum
+	}
+	if err := checkReachesFloor(s.node.CachedState().Level, groups[0].Quorum); err != nil {
+		return out, err
 	}
 	out.Groups = groups
 	out.Recovered = out.RecoveredBy(out.Broker)
@@ -328,13 +328,10 @@ func checkSplits(r Report) error {
 // checkReachesFloor refuses a recovery that could leave a cluster that no version starts (INV-M18).
 // A recovered shard is at the floor, which an older version refuses. The root group rises past its
 // lost brokers only if it is recovered too, and otherwise this version would wait for them.
-func checkReachesFloor(level storage.Level, own Position) error {
-	keepsRoot := slices.ContainsFunc(own.Groups, func(g GroupPosition) bool {
-		return g.Shard == raft.RootShard && g.Quorum
-	})
+func checkReachesFloor(level storage.Level, keepsRoot bool) error {
 	if keepsRoot && level < storage.FloorLevel {
 		return fmt.Errorf("the cluster is at feature level %d, and its root group still has a quorum: recover it "+
-			"with the version that it last ran, and upgrade afterwards: %w", level, storage.ErrConflict)
+			"with the previous version, and upgrade afterwards: %w", level, storage.ErrConflict)
 	}
 	return nil
 }

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -39,8 +38,7 @@ func TestShardsAreNotRecoveredPastARootBelowTheFloor(t *testing.T) {
 		{storage.FloorLevel - 1, false, false},
 		{storage.FloorLevel, true, false},
 	} {
-		own := Position{Groups: []GroupPosition{{Shard: raft.RootShard, Quorum: c.keepsRoot}, {Shard: raft.VnodeShard}}}
-		if err := checkReachesFloor(c.level, own); errors.Is(err, storage.ErrConflict) != c.isRefused {
+		if err := checkReachesFloor(c.level, c.keepsRoot); errors.Is(err, storage.ErrConflict) != c.isRefused {
 			t.Errorf("%+v: got %v", c, err)
 		}
 	}
