@@ -257,6 +257,7 @@ func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		topic := w.CreateTopic("orders", 1)
 		const unreachable, overlapping = 160, 128 // the second is the length of an objectstore.Pipeline
+		w.Fold.Segments = 2 * unreachable         // so that no replica is evicted for folding
 		for range unreachable {
 			w.Seal(topic, 0, 1, BrokerA)
 		}
