@@ -138,10 +138,12 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 		c := newCluster(t, 3, Config{MaxLag: 4 << 10})
 		p, follower := c.brokers[0], c.brokers[2]
 		seg := c.open(2, 1, 2, 3)
-		follower.gate.Lock()
+		follower.down.Store(true)
 		for range 20 {
 			c.must(p, seg, strings.Repeat("x", 1000))
 		}
+		// An offline follower gets only probes, so its catch-up has to read the file after the fault.
+		testwait.Until(c.t, "the follower is offline", p.shipperTo(follower.id).offline.Load)
 		testwait.Until(c.t, "all is in its file", func() bool {
 			info, err := p.store.Info(id)
 			p.runMaintenance()
@@ -165,7 +167,7 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 				t.Errorf("read from broker %d: no pass is asked for", from+1)
 			}
 		}
-		follower.gate.Unlock()
+		follower.down.Store(false)
 		testwait.Until(c.t, "a pass is asked for", func() bool { return c.passes(replication.ReasonFailed) > 0 })
 	}
 }
