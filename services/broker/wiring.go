@@ -128,7 +128,7 @@ func (b *Broker) newCoordinator() *coordinator.Coordinator {
 		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads,
 	}, coordinator.Deps{
 		ControlPlane:       b.cp,
-		Brokers:            b.history.Brokers,
+		Brokers:            b.listBrokersWithSpace,
 		Rates:              b.rates.Snapshot,
 		Peers:              b.net.peers,
 		Local:              b.replicas,

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -129,6 +130,39 @@ func TestUnusableReplicasAreCountedWhileTheirSegmentCannotBeSealed(t *testing.T)
 				}
 			}
 		}
+	})
+}
+
+func TestRangeWithTwoUnusableReplicasIsBlockedUntilResolved(t *testing.T) {
+	inv.Covers(t, "INV-N2")
+	simulate(t, setup{}, func(f *fixture) {
+		s := newIdleSegment(f)
+		listBlocked := func() string {
+			return fmt.Sprint(call(f, f.admin().ListBlockedRanges, &v1.ListBlockedRangesRequest{}).GetRanges())
+		}
+		s.restartWith(corruptReplica, s.replicas[1:]...)
+		f.Sleep(30 * time.Second)
+		for _, b := range s.replicas[1:] {
+			if blocked := listBlocked(); !strings.Contains(blocked, "damaged") || !strings.Contains(blocked, idOf(b)) {
+				f.t.Fatalf("the blocked ranges are %s, want the damaged replica of %s", blocked, b.Name)
+			}
+		}
+
+		for _, b := range s.replicas[1:] { // the steps of the manual
+			old := f.blankDisks(b)
+			f.setState(old, "decommissioning")
+			f.until("the votes have moved", func() bool {
+				return !slices.ContainsFunc(f.statusAt(b).GetGroups(), func(g *v1.MetadataGroup) bool {
+					return slices.Contains(g.GetVoters(), old)
+				})
+			})
+		}
+		call(f, f.admin().ResolveSegment,
+			&v1.ResolveSegmentRequest{Topic: topic, Segment: s.segment.GetId(), GiveUp: true})
+		f.until("no range is blocked", func() bool { return listBlocked() == "[]" })
+		f.recovered = true // a gap follows the segment, but it hides no record
+		s.ledger.writeRounds(1)
+		s.ledger.verifyAt(f)
 	})
 }
 

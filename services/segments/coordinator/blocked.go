@@ -59,7 +59,7 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 				all[r.ID] = c.Blocked(r.ID)
 			}
 			if r.Open != nil && all[r.ID] == "" {
-				all[r.ID] = c.explainOpenSegment(r.Open, brokers[r.Open.Primary()])
+				all[r.ID] = c.explainOpenSegment(r.Open, brokers)
 			}
 		}
 	}
@@ -78,8 +78,16 @@ func (c *Coordinator) isCacheStale(uid storage.TopicUID) bool {
 }
 
 // explainOpenSegment returns why an open segment takes no records, or "".
-func (c *Coordinator) explainOpenSegment(seg *metadata.Segment, primary placement.Broker) string {
+func (c *Coordinator) explainOpenSegment(seg *metadata.Segment, brokers map[storage.BrokerID]placement.Broker) string {
+	primary := brokers[seg.Primary()]
+	unusable := slices.DeleteFunc(slices.Clone(seg.Replicas), func(b storage.BrokerID) bool {
+		return !brokers[b].Incomplete[seg.ID]
+	})
+	// A write needs a quorum, and a seal needs enough replicas to overlap every quorum.
+	needed := min(int(seg.Quorum), seg.N()-int(seg.Quorum)+1)
 	switch {
+	case seg.N()-len(unusable) < needed:
+		return fmt.Sprintf("too many replicas of its open segment are damaged, on brokers %v", unusable)
 	case primary.Full:
 		return fmt.Sprintf("the disk of its primary, broker %s, is full: writes resume when space is freed", primary.ID)
 	case primary.Degraded:
