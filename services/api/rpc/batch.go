@@ -37,9 +37,6 @@ var batchedProcedures = []string{
 	intrav1connect.CoordinatorServiceEnsureHeadProcedure,
 }
 
-// errSendAlone tells a caller that the broker does not know batches.
-var errSendAlone = errors.New("the broker does not accept batches")
-
 // batchInterceptor combines concurrent calls of batchedProcedures, and sends them with client.
 func batchInterceptor(client *connect.Client, b storage.BrokerID) connect.ClientInterceptor {
 	batchers := map[string]*batcher{}
@@ -103,10 +100,7 @@ func (b *batcher) call(ctx context.Context, spec connect.Spec, req, res any) err
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	switch {
-	case errors.Is(err, errSendAlone):
-		return b.client.CallUnary(ctx, spec, req, res)
-	case err != nil:
+	if err != nil {
 		return err
 	}
 	return proto.Unmarshal(c.response, res.(proto.Message))
@@ -178,9 +172,7 @@ func (b *batcher) runBatch(calls []*queuedCall) {
 		}
 	}
 	err := b.withTurn(func() error { return b.exchange(ctx, req, pending) })
-	if connect.CodeOf(err) == connect.CodeUnimplemented {
-		err = errSendAlone
-	} else if err == nil {
+	if err == nil {
 		err = fmt.Errorf("no result in a batch of %d calls", len(calls))
 	}
 	for _, complete := range pending {

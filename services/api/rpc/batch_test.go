@@ -33,7 +33,6 @@ type fencer struct {
 	client         intrav1connect.ReplicaServiceClient
 	host           *memnet.Host
 	server         *http.Server
-	old            bool
 	requests, hung atomic.Int64
 }
 
@@ -65,10 +64,6 @@ func withFencer(t *testing.T, test func(*testing.T, *fencer)) {
 		})
 		f.server = &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			f.requests.Add(1)
-			if f.old && r.URL.Path == intrav1connect.BatchServiceCallManyProcedure {
-				http.NotFound(w, r)
-				return
-			}
 			handler.ServeHTTP(w, r)
 		})}
 		defer f.server.Close()
@@ -109,18 +104,15 @@ func (f *fencer) fenceAll(t *testing.T, n uint32, header []byte) {
 func TestConcurrentCallsShareRequestsOfBoundedSize(t *testing.T) {
 	for name, c := range map[string]struct {
 		calls, bytes uint32
-		old          bool
 		want         int64
 	}{
-		"one":        {calls: 1, want: 1},
-		"many":       {calls: 1 + 3*maxBatchCalls, want: 4},
-		"large":      {calls: 1 + 3*16, bytes: fullBatchBytes / 16, want: 4},
-		"old broker": {calls: 20, old: true, want: 21},
+		"one":   {calls: 1, want: 1},
+		"many":  {calls: 1 + 3*maxBatchCalls, want: 4},
+		"large": {calls: 1 + 3*16, bytes: fullBatchBytes / 16, want: 4},
 	} {
 		withFencer(t, func(t *testing.T, f *fencer) {
-			f.old = c.old
 			f.fenceAll(t, c.calls, make([]byte, c.bytes))
-			if _, dials := f.host.Sent(fencerPort); f.requests.Load() != c.want || (!c.old && dials != 1) {
+			if _, dials := f.host.Sent(fencerPort); f.requests.Load() != c.want || dials != 1 {
 				t.Errorf("%s: %d requests on %d connections, want %d on one", name, f.requests.Load(), dials, c.want)
 			}
 		})
