@@ -52,7 +52,7 @@ func (s *Service) listRangeRates(queries []*intrav1.TopicQuery) *intrav1.RangeRa
 func sumRangeRates(reports map[storage.BrokerID]*intrav1.MeasureResponse) rangeRates {
 	sums := rangeRates{byRange: map[storage.RangeID]Rate{}, reporters: map[storage.BrokerID]bool{}}
 	for broker, report := range reports {
-		sums.reporters[broker] = report.GetRangeRates() != nil
+		sums.reporters[broker] = true
 		for _, r := range report.GetRangeRates().GetRanges() {
 			if id, err := rpc.ParseRangeKey(r.GetRange()); err == nil {
 				sum := sums.byRange[id]
@@ -63,7 +63,7 @@ func sumRangeRates(reports map[storage.BrokerID]*intrav1.MeasureResponse) rangeR
 	return sums
 }
 
-// isKnown reports false if the range's primary has not responded, or is too old to know its rate.
+// isKnown reports false if the range's primary has not responded.
 func (r rangeRates) isKnown(owner *metadata.Range) bool {
 	return owner.Open == nil || r.reporters[owner.Open.Primary()]
 }

@@ -45,7 +45,7 @@ type Deps struct {
 	// SplitRate returns the rates above which a topic's policy splits a range, or infinities.
 	SplitRate   func(*metadata.Topic) Rate
 	CachedTopic func(storage.TopicUID) (*metadata.Topic, bool)
-	// CountFeeds returns how many feeds this broker serves. It may be nil.
+	// CountFeeds returns how many feeds this broker serves.
 	CountFeeds func() int64
 	// Others returns all other brokers, and Offline reports whether one is not worth asking.
 	Others   func() []storage.BrokerID
@@ -122,14 +122,12 @@ func (s *Service) GetClusterStats(
 		Fetched:            &v1.Throughput{},
 		UnreachableBrokers: unanswered,
 	}
-	feeds, countsAll := uint64(0), true
+	var feeds uint64
 	for _, report := range reports {
 		addRates(out.Produced, out.Fetched, report.GetTopics()[0])
-		feeds, countsAll = feeds+report.GetOpenFeeds(), countsAll && report.OpenFeeds != nil
+		feeds += report.GetOpenFeeds()
 	}
-	if countsAll {
-		out.OpenFeeds = &feeds
-	}
+	out.OpenFeeds = &feeds
 	return out, nil
 }
 
@@ -295,10 +293,7 @@ func (s *Service) sumTopic(
 
 // Measure returns this broker's share of the statistics.
 func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intrav1.MeasureResponse, error) {
-	out := &intrav1.MeasureResponse{}
-	if s.deps.CountFeeds != nil {
-		out.OpenFeeds = new(uint64(s.deps.CountFeeds()))
-	}
+	out := &intrav1.MeasureResponse{OpenFeeds: new(uint64(s.deps.CountFeeds()))}
 	for _, query := range req.GetTopics() {
 		if len(query.GetUid()) != len(storage.TopicUID{}) {
 			return nil, fmt.Errorf("topic uid of %d bytes: %w", len(query.GetUid()), storage.ErrInvalid)

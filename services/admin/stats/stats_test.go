@@ -64,6 +64,7 @@ func newTopics(t *testing.T) func(context.Context, string) (*metadata.Topic, err
 func newBroker(id storage.BrokerID) Deps {
 	return Deps{
 		Self:       id,
+		CountFeeds: func() int64 { return int64(id) },
 		RangeFlows: func() map[storage.RangeID]Rate { return nil },
 		SplitRate:  func(*metadata.Topic) Rate { return Rate{} },
 		Segment: func(storage.SegmentID) (rangelog.Info, error) {
@@ -107,6 +108,9 @@ func TestStatsAreSummedOverBrokers(t *testing.T) {
 	check(&v1.GetTopicStatsResponse{
 		Topics: []*v1.TopicStats{{Topic: "far", Records: new(uint64(25)), Bytes: new(uint64(200))}, near},
 	}, 1+2)
+	if got, err := service.GetClusterStats(t.Context(), nil); err != nil || got.GetOpenFeeds() != 1+2 {
+		t.Errorf("got %v, %v, want 3 open feeds", got, err)
+	}
 
 	peer.Close() // a size that lacks a segment is unknown, not smaller
 	check(&v1.GetTopicStatsResponse{
