@@ -120,7 +120,7 @@ func (w *world) step(faulty bool) string {
 			return "it decommissions a broker that it has not replaced"
 		case leaves && w.critical+w.uploaded > 0:
 			return "it decommissions a broker that has data"
-		case leaves && w.state == root.BrokerDraining, faulty && w.r.IntN(4) == 0: // refused, or lost
+		case faulty && w.r.IntN(4) == 0: // lost
 		default:
 			w.state, w.proposed = c.To, w.proposed || leaves
 		}

@@ -110,11 +110,8 @@ func (m *Machine) planState(p Peer, fresh bool) (root.BrokerState, bool) {
 	// Records that exist only on a decommissioned broker can be declared lost. Linearizable reads
 	// must therefore show that the peer holds nothing (INV-Z3).
 	holdsNothing := fresh && p.Critical+p.Replicas == 0
-	switch {
-	case !isReplaced || !holdsNothing || p.State == root.BrokerDecommissioning:
+	if !isReplaced || !holdsNothing || p.State == root.BrokerDecommissioning {
 		return 0, false
-	case p.State == root.BrokerDraining: // below level 21, the only way to decommissioning
-		return root.BrokerActive, true
 	}
 	m.decommissioned[p.ID] = true
 	return root.BrokerDecommissioning, true
