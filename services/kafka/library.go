@@ -63,7 +63,7 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 			codecs:          records.AllCodecs,
 			readsAppendTime: true,
 			adoptsTopicIDs:  true,
-			seesElastic:     version != mirror.FirstSoftwareVersion,
+			seesElastic:     true,
 		}
 	case req.Version == 0: // as kafka-go's Reader asks, without a name
 		return library{deliversMarkers: true}

@@ -20,15 +20,12 @@ import (
 const ReportGroup = "__malachi_mirror"
 
 // SoftwareName identifies a copier to its source. A Malachi source then never substitutes a new
-// topic for a deleted one of the same name.
+// topic for a deleted one of the same name. It also lists its elastic topics, with
+// INVALID_TOPIC_EXCEPTION.
 const SoftwareName = "malachi-mirror"
 
-// SoftwareVersion goes with SoftwareName. To all versions but FirstSoftwareVersion, a Malachi
-// source also lists its elastic topics, with INVALID_TOPIC_EXCEPTION.
-const (
-	FirstSoftwareVersion = "1"
-	SoftwareVersion      = "2"
-)
+// SoftwareVersion goes with SoftwareName. A source of 0.8.0 hides its elastic topics from "1".
+const SoftwareVersion = "2"
 
 const nanosPerMilli = 1_000_000
 
@@ -48,7 +45,7 @@ type Report struct {
 // reportFormat takes under 64 bytes, so the reports of partition.Max partitions fit in one group.
 const reportFormat = "caught_up=%d stop=%d at=%d"
 
-// firstCopyMark can follow reportFormat. Version 0.6.0 ignores it.
+// firstCopyMark can follow reportFormat.
 const firstCopyMark = " first"
 
 // ToOffset returns the stored form of r.

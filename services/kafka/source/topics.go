@@ -97,7 +97,7 @@ func (c *Client) describe(ctx context.Context, topics []kmsg.MetadataRequestTopi
 			continue
 		}
 		topic := Topic{IsInternal: t.IsInternal, Err: explain("describe "+*t.Topic, kerr.ErrorForCode(t.ErrorCode))}
-		if topics == nil && t.ErrorCode == kerr.InvalidTopicException.Code { // see mirror.SoftwareVersion
+		if topics == nil && t.ErrorCode == kerr.InvalidTopicException.Code { // see mirror.SoftwareName
 			topic.Err = ErrElastic
 		}
 		if t.TopicID != [16]byte{} {
