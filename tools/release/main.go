@@ -203,11 +203,7 @@ type program struct{ dir, binary string }
 // programs returns what to build for a target. Their directories are in different modules.
 func (r *release) programs(t target) (all []program) {
 	if t.hasBroker() {
-		all = append(all, program{"cmd/malachi", r.binary(t)})
-		// The container tests also build the image of an earlier release, which lacks this program.
-		if _, err := os.Stat(filepath.Join(r.root, icebergDir)); !errors.Is(err, os.ErrNotExist) {
-			all = append(all, program{icebergDir, r.iceberg(t)})
-		}
+		all = append(all, program{"cmd/malachi", r.binary(t)}, program{icebergDir, r.iceberg(t)})
 	}
 	if !r.imageAndChart {
 		all = append(all, program{"terraform/provider/cmd/" + providerName, r.provider(t)})

@@ -178,6 +178,7 @@ func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
+		icebergDir + "/main.go":                               "package main\n\nfunc main() {}\n",
 		"terraform/provider/cmd/" + providerName + "/main.go": "package main\n\nfunc main() {}\n",
 		"gen/console/dist/console/licenses.json":              "[]", "internal/version/VERSION": "1.2.3\n",
 	} {
