@@ -506,9 +506,8 @@ func TestACLsAllowNoMoreThroughTheNativeAPI(t *testing.T) {
 	running.Wait()
 }
 
-// These are the requests of 0.6.0's `user export` and Terraform provider, and of `user list`, which
-// made the backups of earlier versions.
-func TestOlderClientsNeitherMisreadNorOmitADeny(t *testing.T) {
+// A program that does not set accept_deny could make a backup without the DENY ACLs.
+func TestListWithoutAcceptDenyNeitherMisreadsNorOmitsADeny(t *testing.T) {
 	inv.Covers(t, "INV-O12")
 	t.Parallel()
 	c := startEnforcing(t)

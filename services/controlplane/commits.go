@@ -84,7 +84,8 @@ func (c *Core) forwardCommit(
 	return metadata.DecodeResult(res.GetResult(), storage.RangeID{})
 }
 
-// wasNotDelivered reports whether a call has certainly not reached a handler.
+// wasNotDelivered reports whether a call has certainly not reached a handler. A broker that is
+// starting returns "unimplemented".
 func wasNotDelivered(err error) bool {
 	failure, isNetwork := errors.AsType[*net.OpError](err)
 	return connect.CodeOf(err) == connect.CodeUnimplemented || (isNetwork && failure.Op == "dial")

@@ -65,7 +65,7 @@ func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
 		failure, want error
 	}{
 		{"delivered", nil, nil},
-		{"an older leader", connect.NewError(connect.CodeUnimplemented, "no such method"), nil},
+		{"a starting leader", connect.NewError(connect.CodeUnimplemented, "no such method"), nil},
 		{"a stopped leader", &net.OpError{Op: "dial", Err: io.EOF}, nil},
 		{"a broken connection", &net.OpError{Op: "read", Err: io.EOF}, storage.ErrOutcomeUnknown},
 	} {

@@ -181,7 +181,7 @@ func mayHaveKeys(h *batch.Header) bool {
 	return !h.Pinned && (h.Producer.IsZero() || h.Lowest != h.Highest || h.Lowest != h.KeylessPosition())
 }
 
-// warn logs a warning too, because Kafka producers, log shippers and older SDKs cannot show it.
+// warn logs a warning too, because Kafka producers and log shippers cannot show it.
 func (s *Service) warn(ctx context.Context, t *metadata.Topic, warning string) {
 	if s.deps.Logger != nil && s.holders.ShouldLog(t) {
 		s.deps.Logger.WarnContext(ctx, "a key can be in several partitions", "topic", t.Name, "cause", warning)

@@ -221,7 +221,7 @@ func (a *assessment) describeSettings() (text string) {
 }
 
 // describeUnchecked says which evidence is missing. That alone is no problem: it happens in every
-// rolling upgrade.
+// rolling restart.
 func (a *assessment) describeUnchecked() (text string) {
 	unanswered, lagUnknown := 0, false
 	for id := range a.live {

@@ -1,9 +1,7 @@
 // Package listeners describes a broker's named Kafka listeners: their setting, and how other
 // brokers learn their addresses. It does no I/O.
 //
-// The addresses are registered as reserved attributes. A peer registers each start, and version
-// 0.5.0 drops the addresses that it does not know, but keeps all attributes. So listeners work
-// during an upgrade, and at every feature level.
+// The addresses are registered as reserved attributes.
 package listeners
 
 import (

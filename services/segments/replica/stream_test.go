@@ -80,15 +80,15 @@ func (c *cluster) untilStreamed(b *node, send func()) {
 	})
 }
 
-func TestOlderFollowerGetsUnaryCalls(t *testing.T) {
+func TestFollowerWithoutAStreamGetsUnaryCalls(t *testing.T) {
 	c := newCluster(t, 3, Config{})
-	p, newer, older := c.brokers[0], c.brokers[1], c.brokers[2]
-	older.noStream.Store(true)
+	p, streamed, unary := c.brokers[0], c.brokers[1], c.brokers[2]
+	unary.noStream.Store(true)
 	seg := c.open(3, 1, 2, 3)
-	c.untilStreamed(newer, func() { c.must(p, seg, "first") })
-	newer.ships.Store(0)
-	older.ships.Store(0)
-	base := storage.Offset(older.end())
+	c.untilStreamed(streamed, func() { c.must(p, seg, "first") })
+	streamed.ships.Store(0)
+	unary.ships.Store(0)
+	base := storage.Offset(unary.end())
 	var all []<-chan outcome
 	for i := range 50 {
 		all = append(all, c.send(p, seg, fmt.Sprint(i)))
@@ -98,11 +98,11 @@ func TestOlderFollowerGetsUnaryCalls(t *testing.T) {
 			t.Fatalf("record %d: %+v", i, o)
 		}
 	}
-	if newer.ships.Load() != 0 || older.ships.Load() == 0 {
+	if streamed.ships.Load() != 0 || unary.ships.Load() == 0 {
 		t.Errorf(
 			"%d unary calls to the follower with a stream, %d to the other",
-			newer.ships.Load(),
-			older.ships.Load(),
+			streamed.ships.Load(),
+			unary.ships.Load(),
 		)
 	}
 }

@@ -161,7 +161,7 @@ func (r *Router) readFollower(ctx context.Context, read followerRead) []reader.B
 }
 
 // awaitFollower repeats a read until the follower has its first batch, for at most lagWait. Another
-// broker is polled, which works with every version.
+// broker is polled.
 func (r *Router) awaitFollower(ctx context.Context, read followerRead) []reader.Batch {
 	written := make(chan struct{}, 1)
 	if read.broker == r.cfg.Self {
