@@ -108,8 +108,8 @@ count: [free its disk](#malachidiskfull), or add another broker. \`malachi clust
 progress.
 
 If no broker is offline, search the brokers' logs for "local replica of an open segment is
-unusable". A segment with too few usable replicas cannot be replaced, and its next write
-[blocks the range](#malachirangesblocked).
+unusable". A segment with too few usable replicas cannot be replaced, and
+[blocks its range](#malachirangesblocked).
 
 ### MalachiRedundancyLow
 

@@ -78,7 +78,7 @@ func (StopPhase) EnumDescriptor() ([]byte, []int) {
 type ExamineRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The caller wants to stop, and needs only stop_phase and not_ready, which then also covers the
-	// takeover of a slot. Version 0.5.0 ignores this field.
+	// takeover of a slot.
 	ForStop       bool `protobuf:"varint,1,opt,name=for_stop,json=forStop,proto3" json:"for_stop,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

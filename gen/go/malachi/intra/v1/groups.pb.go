@@ -179,7 +179,6 @@ type NumbersResponse struct {
 	// The cluster recoveries that the responding broker knows of.
 	Recoveries []*GroupRecovery `protobuf:"bytes,3,rep,name=recoveries,proto3" json:"recoveries,omitempty"`
 	// The broker was removed at the end of its decommission, and no recovery has declared it lost.
-	// Versions before 0.8.0 do not set it.
 	Decommissioned bool `protobuf:"varint,4,opt,name=decommissioned,proto3" json:"decommissioned,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -68,10 +68,9 @@ type ProbeResponse struct {
 	SegmentsBehind uint32 `protobuf:"varint,3,opt,name=segments_behind,json=segmentsBehind,proto3" json:"segments_behind,omitempty"`
 	// The responses to its last probes that report a fault, by broker. They relay nothing themselves.
 	Relayed map[uint64]*ProbeResponse `protobuf:"bytes,4,rep,name=relayed,proto3" json:"relayed,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Unset before the first measurement, and by version 0.5.0 and earlier.
+	// Unset before the first measurement.
 	Space *DiskSpace `protobuf:"bytes,5,opt,name=space,proto3" json:"space,omitempty"`
-	// The write has been overdue for long enough to degrade the broker. Version 0.7.0 and earlier
-	// never set it.
+	// The write has been overdue for long enough to degrade the broker.
 	DiskHung      bool `protobuf:"varint,6,opt,name=disk_hung,json=diskHung,proto3" json:"disk_hung,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

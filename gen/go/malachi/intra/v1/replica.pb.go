@@ -288,7 +288,7 @@ type SegmentAppend struct {
 	First   uint64   `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
 	Batches [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
 	// The creation time in the segment's header, because a cluster that has lost metadata uses the
-	// same IDs again. It is 0 without batches, and before version 0.7.0.
+	// same IDs again. It is 0 without batches.
 	CreateTime    int64 `protobuf:"varint,4,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -716,8 +716,7 @@ type OpenReplicaRequest struct {
 	Quorum uint32                 `protobuf:"varint,3,opt,name=quorum,proto3" json:"quorum,omitempty"`
 	// The primary's boot number in the metadata.
 	Boot uint64 `protobuf:"varint,4,opt,name=boot,proto3" json:"boot,omitempty"`
-	// The segment is needed for a producer table, so a full disk opens it in its reserve. Versions
-	// before 0.7.0 ignore this field.
+	// The segment is needed for a producer table, so a full disk opens it in its reserve.
 	InReserve     bool `protobuf:"varint,5,opt,name=in_reserve,json=inReserve,proto3" json:"in_reserve,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1983,7 +1982,7 @@ type OffsetAtRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
 	Time    int64                  `protobuf:"fixed64,2,opt,name=time,proto3" json:"time,omitempty"`
-	// Asks for the timestamp index instead. Versions before 0.6.0 respond without one.
+	// Asks for the timestamp index instead.
 	WantTimes     bool `protobuf:"varint,3,opt,name=want_times,json=wantTimes,proto3" json:"want_times,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

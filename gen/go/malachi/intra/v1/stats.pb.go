@@ -130,9 +130,9 @@ type MeasureResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per query, in order.
 	Topics []*TopicMeasure `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Of the topics of the queries, or of all topics for the zero UID. Unset before 0.8.0.
+	// Of the topics of the queries, or of all topics for the zero UID.
 	RangeRates *RangeRates `protobuf:"bytes,2,opt,name=range_rates,json=rangeRates,proto3" json:"range_rates,omitempty"`
-	// The feeds that the broker serves. Unset before 0.8.0.
+	// The feeds that the broker serves.
 	OpenFeeds     *uint64 `protobuf:"varint,3,opt,name=open_feeds,json=openFeeds,proto3,oneof" json:"open_feeds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -311,7 +311,7 @@ type TopicMeasure struct {
 	Unindexed uint64 `protobuf:"varint,8,opt,name=unindexed,proto3" json:"unindexed,omitempty"`
 	// How many of the offsets are control batches.
 	Controls uint64 `protobuf:"varint,9,opt,name=controls,proto3" json:"controls,omitempty"`
-	// The size of each open segment of the query, or 0 if it is unknown. Empty before 0.5.0.
+	// The size of each open segment of the query, or 0 if it is unknown.
 	SegmentBytes  []uint64 `protobuf:"varint,10,rep,packed,name=segment_bytes,json=segmentBytes,proto3" json:"segment_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -225,7 +225,6 @@ type ReplicaServiceClient interface {
 	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// NoteCommitted tells a follower how far some segments are committed. No write waits for it.
-	// Version 0.6.0 returns "unimplemented".
 	NoteCommitted(context.Context, *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
@@ -282,7 +281,6 @@ type ReplicaServiceHandler interface {
 	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// NoteCommitted tells a follower how far some segments are committed. No write waits for it.
-	// Version 0.6.0 returns "unimplemented".
 	NoteCommitted(context.Context, *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
