@@ -104,6 +104,7 @@ func (c *Coordinator) tryReconcile(
 func (c *Coordinator) reconcileUnlessSteady(ctx context.Context, last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
 	same := func(a, b placement.Broker) bool {
+		a.Disk, b.Disk = nil, nil // the free space changes with every write, and no pass uses it
 		return reflect.DeepEqual(a, b) && int64(a.SettledAt) <= last.at.UnixNano()
 	}
 	if !c.sealFailed.Swap(false) && now.at.Sub(last.at) < c.choosePassInterval(last.at) &&

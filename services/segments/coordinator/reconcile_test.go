@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -40,6 +41,7 @@ func TestAllTopicsAreScannedOnlyAfterAChangeOrAFailure(t *testing.T) {
 		"root state":  {func(w *world) { w.State = new(*w.State) }, 1},
 		"offline":     {func(w *world) { w.Absent[brokerD] = time.Second }, 1},
 		"full disk":   {func(w *world) { w.Brokers[brokerD].Full = true }, 1},
+		"free space":  {func(w *world) { w.Disks = map[storage.BrokerID]*space.Report{brokerD: {Free: 1}} }, 0},
 		"degraded":    {func(w *world) { w.Brokers[brokerD].Degraded = true }, 1},
 		"failed disk": {func(w *world) { w.Brokers[brokerD].Failed = true }, 1},
 		"offline primary that serves": {func(w *world) {
