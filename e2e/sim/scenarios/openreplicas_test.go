@@ -133,34 +133,56 @@ func TestUnusableReplicasAreCountedWhileTheirSegmentCannotBeSealed(t *testing.T)
 	})
 }
 
-func TestRangeWithTwoUnusableReplicasIsBlockedUntilResolved(t *testing.T) {
+func (s *idleSegment) describeBlocked() string {
+	blocked := call(s.fixture, s.admin().ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	return fmt.Sprint(blocked.GetRanges())
+}
+
+func (s *idleSegment) isUnblocked() bool { return s.describeBlocked() == "[]" }
+
+func (s *idleSegment) requireBlockedByFollowers() {
+	s.Sleep(30 * time.Second)
+	for _, b := range s.replicas[1:] {
+		if blocked := s.describeBlocked(); !strings.Contains(blocked, "damaged") || !strings.Contains(blocked, idOf(b)) {
+			s.t.Fatalf("the blocked ranges are %s, want the damaged replica of %s", blocked, b.Name)
+		}
+	}
+}
+
+func TestRangeWithTwoUnusableReplicasIsBlockedUntilOneIsRestored(t *testing.T) {
 	inv.Covers(t, "INV-N2")
 	simulate(t, setup{}, func(f *fixture) {
 		s := newIdleSegment(f)
-		listBlocked := func() string {
-			return fmt.Sprint(call(f, f.admin().ListBlockedRanges, &v1.ListBlockedRangesRequest{}).GetRanges())
-		}
 		s.restartWith(corruptReplica, s.replicas[1:]...)
-		f.Sleep(30 * time.Second)
-		for _, b := range s.replicas[1:] {
-			if blocked := listBlocked(); !strings.Contains(blocked, "damaged") || !strings.Contains(blocked, idOf(b)) {
-				f.t.Fatalf("the blocked ranges are %s, want the damaged replica of %s", blocked, b.Name)
-			}
-		}
+		s.requireBlockedByFollowers()
 
-		for _, b := range s.replicas[1:] { // the steps of the manual
-			old := f.blankDisks(b)
-			f.setState(old, "decommissioning")
-			f.until("the votes have moved", func() bool {
-				return !slices.ContainsFunc(f.statusAt(b).GetGroups(), func(g *v1.MetadataGroup) bool {
-					return slices.Contains(g.GetVoters(), old)
-				})
-			})
+		s.restartWith(func(s *idleSegment, b *world.Broker) { // the steps of the manual
+			s.rewriteReplica(b, s.segment, func([]byte) []byte { return readReplica(s.replicas[0], s.segment) })
+		}, s.replicas[1])
+		f.until("the segment is sealed", s.isSealed)
+		f.until("no range is blocked", s.isUnblocked)
+		f.until("the other replica is repaired", func() bool { return f.haveSameReplicas(s.segment) })
+		s.ledger.writeRounds(1)
+		s.ledger.verifyAt(f)
+	})
+}
+
+func TestReplicasCountAgainAfterAPassingReadError(t *testing.T) {
+	inv.Covers(t, "INV-N2")
+	simulate(t, setup{}, func(f *fixture) {
+		s := newIdleSegment(f)
+		s.restartWith(func(s *idleSegment, b *world.Broker) {
+			b.Data.SetUnreadable(findReplica(b, s.segment))
+		}, s.replicas[1:]...)
+		s.requireBlockedByFollowers()
+
+		for _, b := range s.replicas[1:] {
+			b.Data.SetUnreadable("")
 		}
-		call(f, f.admin().ResolveSegment,
-			&v1.ResolveSegmentRequest{Topic: topic, Segment: s.segment.GetId(), GiveUp: true})
-		f.until("no range is blocked", func() bool { return listBlocked() == "[]" })
-		f.recovered = true // a gap follows the segment, but it hides no record
+		f.Sleep(90 * time.Second)
+		if n := s.countUnderReplicated(s.replicas[0]); n > 0 || !s.isUnblocked() {
+			f.t.Errorf("%d segments are under-replicated, and the blocked ranges are %s", n, s.describeBlocked())
+		}
 		s.ledger.writeRounds(1)
 		s.ledger.verifyAt(f)
 	})

@@ -38,6 +38,7 @@ type Disk struct {
 	point      string // the mount point
 	volume     atomic.Pointer[volume]
 	failing    atomic.Bool
+	unreadable atomic.Value           // the base name of a file whose reads fail
 	beforeSync atomic.Pointer[func()] // called once
 
 	mu   sync.Mutex
@@ -89,6 +90,9 @@ func (d *Disk) mount(files *memfs.FS) {
 	d.check(v.setFull(d.full))
 	files.OnOp(func(op memfs.Op) { d.observe(v, op) })
 	v.faulty.InjectWith(func(op faultfs.Op) *faultfs.Fault {
+		if op.Kind == faultfs.Read && op.Off > 0 && d.unreadable.Load() == path.Base(op.Name) {
+			return &faultfs.Fault{Err: errDiskFailed}
+		}
 		if !d.failing.Load() || op.Kind.Reads() || op.Kind == faultfs.Close {
 			return nil
 		}
@@ -213,6 +217,10 @@ func (v *volume) allocate(name string, size int64) error {
 // drops the dirty pages, as on Linux. The Raft disk cannot fail, because the Raft library would end
 // the whole test process; a power loss has the same effect on a broker.
 func (b *Broker) SetDiskFailing(failing bool) { b.Data.failing.Store(failing) }
+
+// SetUnreadable makes the reads of one file fail, except at its start. An empty name ends the
+// fault.
+func (d *Disk) SetUnreadable(name string) { d.unreadable.Store(path.Base(name)) }
 
 // FS returns the broker's directory on the disk, without injected failures, for example to corrupt
 // a file. It is valid until the next crash.

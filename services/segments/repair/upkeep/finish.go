@@ -136,6 +136,9 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 			return false
 		case seg.Primary() != u.deps.Self && slices.Contains(seg.Replicas, u.deps.Self):
 			err = u.deps.Local.Rejoin(ctx, id) // a no-op except after a restart
+			if err == nil {
+				u.unusable.noteRejoined(id)
+			}
 		}
 	}
 	switch {

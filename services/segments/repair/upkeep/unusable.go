@@ -41,6 +41,16 @@ func (s *unusable) remove(id storage.SegmentID) {
 	delete(s.refusesFence, id)
 }
 
+// noteRejoined removes a replica whose file could not be read at first. The mark of a replica that
+// the scrubber has found corrupt stays, because such a replica has rejoined all along.
+func (s *unusable) noteRejoined(id storage.SegmentID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.refusesFence[id] {
+		delete(s.refusesFence, id)
+	}
+}
+
 func (s *unusable) list() map[storage.SegmentID]bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
