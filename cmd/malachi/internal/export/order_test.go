@@ -109,13 +109,15 @@ func TestDocumentedQueriesReturnTheLastValues(t *testing.T) {
 	page, err := os.ReadFile(repository + "/docs/data/export.md")
 	check(t, err)
 	_, section, _ := strings.Cut(string(page), "### Last value per key")
-	upgradeGuide, err := os.ReadFile(repository + "/docs/operate/upgrading.md")
-	check(t, err)
+	byFileAndRow := strings.NewReplacer( // as the section advises for a destination without sequence
+		"'orders/date=*/*.parquet'", "read_parquet('orders/date=*/*.parquet', filename = true, file_row_number = true)",
+		"sequence DESC", "filename DESC, file_row_number DESC",
+	).Replace(section)
 	for _, c := range []struct {
 		format  string
 		version int
 		text    string // whose first query is run
-	}{{"parquet", stateVersion, section}, {"jsonl", stateVersion, section}, {"parquet", 1, string(upgradeGuide)}} {
+	}{{"parquet", stateVersion, section}, {"jsonl", stateVersion, section}, {"parquet", 1, byFileAndRow}} {
 		dir := t.TempDir()
 		bucket, err := bucketurl.Open(t.Context(), bucketurl.OrDirectory(filepath.Join(dir, "orders")))
 		check(t, err)
