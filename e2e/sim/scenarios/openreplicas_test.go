@@ -149,22 +149,48 @@ func (s *idleSegment) requireBlockedByFollowers() {
 	}
 }
 
-func TestRangeWithTwoUnusableReplicasIsBlockedUntilOneIsRestored(t *testing.T) {
+func TestRangeWithTwoUnusableReplicasIsBlockedUntilResolved(t *testing.T) {
 	inv.Covers(t, "INV-N2")
-	simulate(t, setup{}, func(f *fixture) {
-		s := newIdleSegment(f)
-		s.restartWith(corruptReplica, s.replicas[1:]...)
-		s.requireBlockedByFollowers()
+	for name, damage := range map[string]replicaDamage{
+		"corrupt": corruptReplica, "truncated": truncateReplica, "missing": removeReplica,
+	} {
+		t.Run(name, func(t *testing.T) {
+			if name != "truncated" {
+				skipIfShort(t)
+			}
+			simulate(t, setup{}, func(f *fixture) { resolveAfterDamage(f, damage) })
+		})
+	}
+}
 
-		s.restartWith(func(s *idleSegment, b *world.Broker) { // the steps of the manual
-			s.rewriteReplica(b, s.segment, func([]byte) []byte { return readReplica(s.replicas[0], s.segment) })
-		}, s.replicas[1])
-		f.until("the segment is sealed", s.isSealed)
-		f.until("no range is blocked", s.isUnblocked)
-		f.until("the other replica is repaired", func() bool { return f.haveSameReplicas(s.segment) })
-		s.ledger.writeRounds(1)
-		s.ledger.verifyAt(f)
-	})
+// resolveAfterDamage follows the manual. A topic with one replica shows that nothing else is lost.
+func resolveAfterDamage(f *fixture, damage replicaDamage) {
+	f.createPolicy("single", &v1.PolicySettings{ReplicationFactor: new(int32(1))})
+	other := f.newLedger("other", 4, "single")
+	other.writeRounds(2)
+	s := newIdleSegment(f)
+	damaged := s.replicas[1:]
+	s.restartWith(damage, damaged...)
+	s.requireBlockedByFollowers()
+
+	f.start(f.addStopped(len(damaged))...)
+	for _, b := range damaged {
+		f.setState(idOf(b), "decommissioning")
+	}
+	for _, b := range damaged {
+		f.until("the decommission waits only for the segment", func() bool {
+			return slices.Equal(f.describeBroker(idOf(b)).GetWaits(), []string{"open segments with a replica on it: 1"})
+		})
+	}
+	f.Kill(damaged...)
+	call(f, f.adminOf(s.replicas[0]).ResolveSegment,
+		&v1.ResolveSegmentRequest{Topic: topic, Segment: s.segment.GetId(), GiveUp: true})
+	f.until("no range is blocked", s.isUnblocked)
+
+	other.verifyAt(f)
+	f.recovered = true // a gap follows the segment, but it hides no record
+	s.ledger.writeRounds(1)
+	s.ledger.verifyAt(f)
 }
 
 func TestReplicasCountAgainAfterAPassingReadError(t *testing.T) {
