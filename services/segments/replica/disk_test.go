@@ -142,7 +142,7 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 		for range 20 {
 			c.must(p, seg, strings.Repeat("x", 1000))
 		}
-		// An offline follower gets only probes, so its catch-up has to read the file after the fault.
+		// An offline follower gets only probes, so its catch-up reads the file after the fault.
 		testwait.Until(c.t, "the follower is offline", p.shipperTo(follower.id).offline.Load)
 		testwait.Until(c.t, "all is in its file", func() bool {
 			info, err := p.store.Info(id)
