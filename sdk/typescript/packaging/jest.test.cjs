@@ -7,6 +7,10 @@ test("a producer works in Jest's sandbox", async () => {
   const stored = [];
   const fetch = async (url, { body }) => {
     const headers = { "Content-Type": "application/proto" };
+    if (url.endsWith("/GetRoutes")) {
+      const routes = create(pb.GetRoutesResponseSchema, { level: 23 });
+      return new Response(toBinary(pb.GetRoutesResponseSchema, routes), { headers });
+    }
     if (!url.endsWith("/Produce")) return new Response(new Uint8Array(), { headers });
     stored.push(...fromBinary(pb.ProduceRequestSchema, body).records);
     const response = create(pb.ProduceResponseSchema, { results: [{ recordCount: 1 }] });
