@@ -142,8 +142,9 @@ func (s *idleSegment) isUnblocked() bool { return s.describeBlocked() == "[]" }
 
 func (s *idleSegment) requireBlockedByFollowers() {
 	s.Sleep(30 * time.Second)
+	blocked := s.describeBlocked()
 	for _, b := range s.replicas[1:] {
-		if blocked := s.describeBlocked(); !strings.Contains(blocked, "damaged") || !strings.Contains(blocked, idOf(b)) {
+		if !strings.Contains(blocked, "damaged") || !strings.Contains(blocked, idOf(b)) {
 			s.t.Fatalf("the blocked ranges are %s, want the damaged replica of %s", blocked, b.Name)
 		}
 	}
