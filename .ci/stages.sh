@@ -275,6 +275,8 @@ stage_site() {
 
 stage_quickstarts() {
   need "the browser tests" browser
+  need "the Java worker's test" java_tools
+  need "the Java worker's test" make .tools/java-worker
   make quickstarts sdk-package-check python-apps sdk-compat
 }
 
