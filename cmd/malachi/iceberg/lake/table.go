@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
@@ -137,31 +136,6 @@ func listAncestry(v *version) []table.Snapshot {
 		return table.AncestorsOf(s.SnapshotID, v.SnapshotByID)
 	}
 	return nil
-}
-
-func (t *Table) describeSnapshots() (all []ledger.Snapshot) {
-	refs, ranks := map[int64][]string{}, map[int64]int{}
-	for name, ref := range t.current.Refs() {
-		refs[ref.SnapshotID] = append(refs[ref.SnapshotID], fmt.Sprintf("%s %q", ref.SnapshotRefType, name))
-	}
-	ancestry := listAncestry(t.current)
-	for rank, s := range ancestry {
-		ranks[s.SnapshotID] = rank
-	}
-	for _, s := range t.current.Snapshots() {
-		replaced := s.TimestampMs
-		rank, isAncestor := ranks[s.SnapshotID]
-		if !isAncestor {
-			rank = -1
-		} else if rank > 0 {
-			replaced = ancestry[rank-1].TimestampMs
-		}
-		all = append(all, ledger.Snapshot{
-			ID: s.SnapshotID, Sequence: s.SequenceNumber, Replaced: time.UnixMilli(replaced), Rank: rank,
-			Refs: refs[s.SnapshotID],
-		})
-	}
-	return all
 }
 
 // boundedColumns are the only ones whose lowest and highest values the manifests hold. Those of

@@ -40,8 +40,7 @@ type State struct {
 	// LargestRow and LargestKey are in bytes. They say how many rows or keys fit into memory.
 	LargestRow int `json:"largest_row,omitempty"`
 	LargestKey int `json:"largest_key,omitempty"`
-	// Columns maps the fields of the values' schemas to columns.
-	Columns json.RawMessage `json:"columns,omitempty"`
+	Layout
 
 	GapCount int64 `json:"gap_count,omitempty"`
 	Gaps     []Gap `json:"gaps,omitempty"`

@@ -2,17 +2,13 @@ package writer
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
-	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -30,11 +26,11 @@ var errSliceEnded = errors.New("the time for this commit is over")
 
 // reading is the part of a topic that goes into one commit.
 type reading struct {
-	writer    *Writer
-	state     *ledger.State
-	converter *rows.Converter
-	consumer  Consumer
-	erasures  []ledger.Erasure
+	writer   *Writer
+	state    *ledger.State
+	maker    *rowMaker
+	consumer Consumer
+	erasures []ledger.Erasure
 	// err ended the read. The cursor is still exact, unless isBeyond.
 	err error
 	// isBeyond means that the cursor has passed a record that the attempt lacks.
@@ -84,15 +80,11 @@ func (w *Writer) append(ctx context.Context, e *entry) (hasMore bool, _ error) {
 }
 
 func (w *Writer) startReading(ctx context.Context, e *entry, state *ledger.State, until time.Time) (*reading, error) {
-	var columns []*rows.Column
-	if len(state.Columns) > 0 && (json.Unmarshal(state.Columns, &columns) != nil || !rows.AreValid(columns)) {
-		return nil, fmt.Errorf("the columns in the table's property %s are damaged: set it to its last value: %w",
-			ledger.Property, ledger.ErrUnfit)
+	maker, err := w.newRowMaker(ctx, e, state)
+	if err != nil {
+		return nil, err
 	}
-	r := &reading{
-		writer: w, state: state, converter: rows.NewConverter(w.deps.Source.NewDecoder(ctx, e.undecoded), rows.Iceberg),
-	}
-	r.converter.Restore(columns)
+	r := &reading{writer: w, state: state, maker: maker}
 	cfg := client.ConsumeConfig{ExitAtEnd: true, IDs: true, MaxBytes: pageBytes, OnGap: r.addGap, OnPage: func() error {
 		if time.Now().After(until) || len(r.erasures) >= maxMarkersPerCommit {
 			return errSliceEnded
@@ -102,15 +94,12 @@ func (w *Writer) startReading(ctx context.Context, e *entry, state *ledger.State
 	if state.Cursor != "" {
 		cfg.From = client.Cursor(state.Cursor)
 	}
-	var err error
 	r.consumer, err = w.deps.Source.Consume(e.topic, cfg)
 	return r, err
 }
 
 // read yields a row for each record, except for erase markers.
 func (r *reading) read(ctx context.Context, yield func(lake.Row) bool) {
-	hasNewColumns := true
-	r.converter.OnChange = func(schema.ID, bool) { hasNewColumns = true }
 	for record, err := range r.consumer.Records(ctx) {
 		_, isDamaged := errors.AsType[*client.BatchError](err)
 		switch {
@@ -127,14 +116,10 @@ func (r *reading) read(ctx context.Context, yield func(lake.Row) bool) {
 			r.addMarker(&record)
 			continue
 		}
-		row := lake.Row{AppendTime: record.AppendTime}
-		row.Cells, row.Bytes = r.converter.Convert(&record, r.state.Rows)
-		if err := r.converter.Err(); err != nil { // the record could be decoded later
+		row, err := r.maker.convert(&record)
+		if err != nil {
 			r.err, r.isBeyond = err, true
 			return
-		}
-		if hasNewColumns {
-			row.Layout, hasNewColumns = r.converter.Layout(), false
 		}
 		r.state.Rows++
 		r.writer.read.Add(1)
@@ -173,11 +158,9 @@ func describeGap(g ledger.Gap) string {
 	return terminal.GapText(client.Gap{Lost: g.Kind == "lost", Range: g.Range, Offsets: g.Offsets})
 }
 
-func (r *reading) commit(ctx context.Context, a *lake.Attempt) (err error) {
-	if fields := r.converter.Fields(); len(fields) > 0 {
-		if a.State.Columns, err = json.Marshal(fields); err != nil {
-			return err
-		}
+func (r *reading) commit(ctx context.Context, a *lake.Attempt) error {
+	if err := r.maker.storeColumns(); err != nil {
+		return err
 	}
 	if err := a.RequestErasures(ctx, r.erasures); err != nil {
 		return err

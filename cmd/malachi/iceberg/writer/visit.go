@@ -11,8 +11,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
-	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -22,35 +20,22 @@ const (
 	// A table is maintained after this many commits, or after this time.
 	commitsPerMaintenance = 30
 	maintenanceInterval   = time.Hour
-	// obstacleDelay is the pause before an erasure that cannot complete is examined again.
-	obstacleDelay = 10 * time.Minute
 )
-
-// unreadRecords is the obstacle of an erasure that awaits a read which cannot be made now.
-const unreadRecords = "unread records of the topic can have its key: run `malachi-iceberg sync` or, if the topic " +
-	"will never return, `malachi-iceberg erase` with --topic-is-gone"
-
-// GroupPrefix starts the name of the consumer group that holds a table's position.
-const GroupPrefix = "iceberg-"
 
 // visits is what one visit leaves to the next. Losing it costs only work.
 type visits struct {
 	tableID string
 	// rows and gaps are the table's counts when it was last seen.
 	rows, gaps int64
-	// groupCursor is the position that the group is known to have, if hasGroup.
-	groupCursor string
-	hasGroup    bool
-	// settled is how many erasures the table had before the last read that reached the end.
-	settled int64
 
 	maintainedAt     time.Time
 	maintainedCommit int64
-	blockedAt        time.Time // of an erasure
-	hasMore          bool      // an earlier task of the visit has left work
+	hasMore          bool // an earlier task of the visit has left work
 
-	undecoded                                 *codec.Report
-	reminder, rivals, obstacles, uncheckedGap reminder
+	undecoded                      *codec.Report
+	reminder, rivals, uncheckedGap reminder
+
+	erasureVisits
 }
 
 // visit does all that is due, and reports whether some of it is left. A failure of the cluster does
@@ -148,62 +133,6 @@ func (w *Writer) observe(e *entry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	e.status.erasingSince, e.status.hasUncheckedGap = s.FindOldestErasure(), !s.UncheckedSince.IsZero()
-}
-
-// moveGroup commits the table's position, so that erase markers stay until the table has them. It
-// follows the table's commit, which has recorded the markers before that position.
-func (w *Writer) moveGroup(ctx context.Context, e *entry) (hasMore bool, _ error) {
-	cursor := e.table.State.Cursor
-	if (e.hasGroup && e.groupCursor == cursor) || e.isMissing {
-		return false, nil
-	}
-	group := GroupPrefix + e.tableID
-	if err := w.deps.Source.MoveGroup(ctx, e.topic, group, cursor); err != nil {
-		return false, fmt.Errorf("commit the position to the group %s: %w", group, err)
-	}
-	e.groupCursor, e.hasGroup = cursor, true
-	return false, nil
-}
-
-func (w *Writer) erase(ctx context.Context, e *entry) (hasMore bool, _ error) {
-	t, pending := e.table, e.table.State.Erasures
-	pending.IsUrgent = pending.IsUrgent || e.isMissing // no more markers can come
-	isDue := pending.IsDue(time.Now()) && time.Since(e.blockedAt) >= obstacleDelay
-	isLast := !w.cfg.Follow && !e.hasMore && pending.Count > 0
-	if !isDue && !isLast && !t.IsErasing() {
-		return false, nil
-	}
-	progress, err := t.Erase(ctx, time.Now().Add(maxSlice), e.settled)
-	if progress.AwaitsRead && e.isMissing {
-		progress.Obstacle = unreadRecords
-		t.SuspendErasing()
-	}
-	switch {
-	case err != nil:
-		return false, err
-	case progress.Obstacle != "" && isLast:
-		return false, fmt.Errorf("%w: an erasure is incomplete, because %s", exit.ErrPartly, progress.Obstacle)
-	case progress.Obstacle != "":
-		e.blockedAt = time.Now()
-		if e.obstacles.isDue(progress.Obstacle) {
-			w.deps.Say("topic %s: an erasure is incomplete, because %s", e.topic, progress.Obstacle)
-		}
-		return false, nil
-	case progress.Completed > 0:
-		w.erased.Add(progress.Completed)
-		w.deps.Say("topic %s: %s", e.topic, DescribeCompletion(progress))
-	}
-	return t.IsErasing() || (!w.cfg.Follow && t.State.Erasures.Count > 0), nil
-}
-
-// DescribeCompletion reports complete erasures, without their keys.
-func DescribeCompletion(p lake.Progress) string {
-	text := fmt.Sprintf("completed %s, and removed %s", terminal.Count(p.Completed, "erasure"),
-		terminal.Count(p.Rows, "row"))
-	if p.Note != "" {
-		text += "; " + p.Note
-	}
-	return text
 }
 
 func (w *Writer) maintain(ctx context.Context, e *entry) (hasMore bool, err error) {
