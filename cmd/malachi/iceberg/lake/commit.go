@@ -13,7 +13,7 @@ import (
 // happen later.
 func (a *Attempt) Commit(ctx context.Context) error {
 	t := a.table
-	a.State.Commit = a.sequence
+	a.State.Version, a.State.Commit = ledger.Version, a.sequence
 	c, err := a.prepare(ctx)
 	if err != nil {
 		return t.fail(ctx, err)

@@ -21,7 +21,7 @@ func TestStateOfVersion1IsFrozen(t *testing.T) {
 	if again, _ := s.Encode(); err != nil || again != stored || s.FindOldestErasure().Hour() != 11 {
 		t.Errorf("got %s, %v", again, err)
 	}
-	if _, err := Parse(`{"version":2,"rows":"many"}`, "orders"); !errors.Is(err, storage.ErrNewerFormat) {
+	if _, err := Parse(`{"version":3,"rows":"many"}`, "orders"); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Errorf("a newer state: %v", err)
 	}
 }
