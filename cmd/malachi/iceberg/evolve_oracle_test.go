@@ -1,0 +1,271 @@
+package main
+
+// This file computes from the model which columns and cells a table or an export must have.
+
+import (
+	"encoding/hex"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+)
+
+// typeColumn has the name of a record's type, if there are several types.
+const typeColumn = "_type"
+
+// wantedColumn is the column of a field, or of the items of a list or a map.
+type wantedColumn struct {
+	// names has the field's name in each version that declares it.
+	names map[int]string
+	kind  modelKind
+	// cells has the text of the cells that are not null, by place. A place is the record's label,
+	// followed by the position or the key in each enclosing list or map.
+	cells  map[string]string
+	fields []*wantedColumn
+	items  *wantedColumn
+}
+
+// modelCell is a value at a place, with the version of the schema that it follows.
+type modelCell struct {
+	place   string
+	value   any
+	version int
+	// isImplicitZero marks the value of a Protobuf field that the record does not contain.
+	isImplicitZero bool
+}
+
+// versionedType is the type that one version has at some position.
+type versionedType struct {
+	*modelType
+	version int
+}
+
+// columnOracle applies the rules of the manual. The versions from first to last count as used.
+type columnOracle struct {
+	format      schemaFormat
+	roots       []*modelType
+	first, last int
+}
+
+// describeRows returns the record whose fields are the columns.
+func (o columnOracle) describeRows(records []modelCell) *wantedColumn {
+	var types []versionedType
+	for version := o.first; version <= o.last; version++ {
+		types = append(types, versionedType{o.roots[version], version})
+	}
+	return o.describe(types, records)
+}
+
+func (o columnOracle) describe(types []versionedType, cells []modelCell) *wantedColumn {
+	var alternatives []versionedType
+	for _, t := range types {
+		for _, alternative := range t.listAlternatives() {
+			alternatives = append(alternatives, versionedType{alternative, t.version})
+		}
+	}
+	cells = slices.DeleteFunc(slices.Clone(cells), func(c modelCell) bool { return c.value == nil })
+	column := &wantedColumn{kind: o.joinTypes(types, alternatives), cells: map[string]string{}}
+	switch column.kind {
+	case kindRecord:
+		column.fields = o.describeFields(alternatives, cells)
+		if slices.ContainsFunc(types, versionedType.isUnionOfRecords) {
+			column.fields = append(column.fields, describeTypeColumn(types, cells))
+		}
+		for _, c := range cells {
+			column.cells[c.place] = "record"
+		}
+	case kindList, kindMap:
+		o.describeItems(column, alternatives, cells)
+	default:
+		for _, c := range cells {
+			if _, isMisfit := c.value.(misfitValue); !isMisfit || column.kind == kindJSONText {
+				column.cells[c.place] = formatCell(c.value, column.kind, alternatives[0].unit)
+			}
+		}
+	}
+	return column
+}
+
+// joinTypes returns the kind of the one column for all versions of a type.
+func (o columnOracle) joinTypes(types, alternatives []versionedType) modelKind {
+	isMixed := func(t versionedType) bool { return t.kind == kindUnion && !t.isUnionOfRecords() }
+	if slices.ContainsFunc(types, isMixed) {
+		return kindJSONText
+	}
+	var kinds []modelKind
+	hasFields := false
+	for _, t := range alternatives {
+		kinds = append(kinds, t.kind)
+		hasFields = hasFields || len(t.fields) > 0
+	}
+	switch {
+	case slices.Contains(kinds, kindList):
+		return kindList
+	case kinds[0] == kindRecord && !hasFields:
+		return kindJSONText
+	case !kinds[0].isScalar():
+		return kinds[0]
+	}
+	return joinScalarKinds(o.format, kinds)
+}
+
+// joinScalarKinds returns the kind of the column for a scalar that has had several kinds.
+func joinScalarKinds(format schemaFormat, kinds []modelKind) modelKind {
+	// areAmong reports whether each kind is one of others.
+	areAmong := func(others ...modelKind) bool {
+		return !slices.ContainsFunc(kinds, func(kind modelKind) bool { return !slices.Contains(others, kind) })
+	}
+	switch isAvro, isProtobuf, isJSON := format == formatAvro, format == formatProtobuf, format == formatJSON; {
+	case areAmong(kindBoolean):
+		return kindBoolean
+	case areAmong(kindInt32, kindInt64), isProtobuf && areAmong(kindBoolean, kindInt32, kindInt64, kindUint32):
+		return kindInt64
+	case isProtobuf && areAmong(kindBoolean, kindInt32, kindInt64, kindUint32, kindUint64):
+		return kindDecimal
+	case areAmong(kindInt32, kindInt64, kindFloat, kindDouble):
+		return kindDouble
+	case areAmong(kindDate), isAvro && areAmong(kindInt32, kindInt64, kindDate):
+		return kindDate
+	case areAmong(kindTimestamp), isAvro && areAmong(kindInt32, kindInt64, kindTimestamp):
+		return kindTimestamp
+	case areAmong(kindString), areAmong(kindEnum),
+		isProtobuf && areAmong(kindEnum, kindInt32, kindInt64, kindUint32, kindUint64),
+		isJSON && areAmong(kindString, kindDate), isJSON && areAmong(kindString, kindTimestamp):
+		return kindString
+	case areAmong(kindString, kindBytes):
+		return kindBytes
+	}
+	return kindJSONText
+}
+
+func (o columnOracle) describeFields(records []versionedType, cells []modelCell) (columns []*wantedColumn) {
+	types := map[int][]versionedType{}
+	names := map[int]map[int]string{}
+	for _, record := range records {
+		for _, f := range record.listDeclared() {
+			types[f.id] = append(types[f.id], versionedType{f.of, record.version})
+			if names[f.id] == nil {
+				names[f.id] = map[int]string{}
+			}
+			names[f.id][record.version] = f.name
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(types)) {
+		var members []modelCell
+		for _, c := range cells {
+			members = append(members, o.findMember(c, id))
+		}
+		column := o.describe(types[id], members)
+		column.names = names[id]
+		columns = append(columns, column)
+	}
+	return columns
+}
+
+// findMember returns the value that a record has for a field. If its version lacks the field, the
+// next version that declares the field in the same type of record decides.
+func (o columnOracle) findMember(c modelCell, id int) modelCell {
+	record := c.value.(recordValue)
+	member := modelCell{place: c.place, version: c.version}
+	f := record.of.findDeclared(id)
+	for f == nil && member.version < o.last {
+		member.version++
+		f = o.roots[member.version].findType(record.of.id).findDeclared(id)
+	}
+	if f == nil {
+		return member
+	}
+	value, isPresent := record.members[id]
+	if !isPresent {
+		value = findDefault(o.format, f)
+	}
+	member.value = value
+	member.isImplicitZero = o.format == formatProtobuf && isImplicitZero(f.of, value)
+	return member
+}
+
+func describeTypeColumn(types []versionedType, cells []modelCell) *wantedColumn {
+	column := &wantedColumn{names: map[int]string{}, kind: kindString, cells: map[string]string{}}
+	for _, t := range types {
+		column.names[t.version] = typeColumn
+	}
+	for _, c := range cells {
+		column.cells[c.place] = nameRecord(c.value.(recordValue).of)
+	}
+	return column
+}
+
+// describeItems completes the column of a list or a map, whose own cells are their lengths.
+func (o columnOracle) describeItems(column *wantedColumn, types []versionedType, cells []modelCell) {
+	var itemTypes []versionedType
+	for _, t := range types {
+		if t.items != nil { // otherwise, it is a Protobuf field that is repeated in another version
+			t.modelType = t.items
+		}
+		itemTypes = append(itemTypes, t)
+	}
+	var itemCells []modelCell
+	for _, c := range cells {
+		items := listItems(c)
+		column.cells[c.place] = strconv.Itoa(len(items))
+		for key, item := range items {
+			itemCells = append(itemCells, modelCell{place: c.place + "[" + key + "]", value: item, version: c.version})
+		}
+	}
+	column.items = o.describe(itemTypes, itemCells)
+}
+
+// listItems returns the items of a cell by their keys, or by their positions from 1.
+func listItems(c modelCell) map[string]any {
+	switch v := c.value.(type) {
+	case map[string]any:
+		return v
+	case []any:
+		items := map[string]any{}
+		for i, item := range v {
+			items[strconv.Itoa(i+1)] = item
+		}
+		return items
+	}
+	if c.isImplicitZero {
+		return nil
+	}
+	return map[string]any{"1": c.value}
+}
+
+// formatCell returns a scalar as testdata/columns.py prints it from a column of a kind.
+func formatCell(value any, column modelKind, unit time.Duration) string {
+	if column == kindJSONText {
+		return normalizeJSON(formatAsJSON(toJSONValue(value)))
+	}
+	switch v := value.(type) {
+	case bool:
+		if column != kindBoolean {
+			return fmt.Sprint(toZeroOrOne(v))
+		}
+	case int64:
+		switch column {
+		case kindDouble:
+			return fmt.Sprint(float64(v))
+		case kindDate:
+			return time.Unix(0, 0).UTC().AddDate(0, 0, int(v)).Format(time.DateOnly)
+		case kindTimestamp:
+			return time.Unix(0, v*int64(unit)).UTC().Format(time.RFC3339Nano)
+		}
+	case string:
+		if column == kindBytes {
+			return hex.EncodeToString([]byte(v))
+		}
+	case []byte:
+		return hex.EncodeToString(v)
+	case enumValue:
+		return v.symbol
+	case timeValue:
+		if v.isDate {
+			return v.at.Format(time.DateOnly)
+		}
+		return v.at.Format(time.RFC3339Nano)
+	}
+	return fmt.Sprint(value)
+}

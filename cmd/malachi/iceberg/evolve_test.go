@@ -1,0 +1,213 @@
+package main
+
+// This file has the property test of typed columns. The other files evolve_*_test.go generate its
+// schemas and records, and compute the columns that they must give.
+
+import (
+	"bytes"
+	"flag"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/cmd/malachi/cli"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
+)
+
+var (
+	evolveCases = flag.Int("evolve-cases", 20, "number of random subjects in each format")
+	evolveTopic = flag.String("evolve-topic", "", "run only the case of this `TOPIC`, such as avro_3")
+)
+
+// evolveRounds is how often each topic gets versions and records, and is then checked.
+const evolveRounds = 4
+
+func TestEachFieldIsOneColumnThroughCompatibleChanges(t *testing.T) {
+	findTool(t, "iceberg-readers")
+	f := newFixture(t)
+	var topics []*evolvingTopic
+	for _, format := range []schemaFormat{formatAvro, formatProtobuf, formatJSON} {
+		for n := range *evolveCases {
+			name := fmt.Sprint(strings.ToLower(string(format)), "_", n)
+			if *evolveTopic == "" || *evolveTopic == name {
+				topics = append(topics, f.newEvolvingTopic(name, format, testseed.For(t, name)))
+			}
+		}
+	}
+	passing := slices.Clone(topics)
+	for round := 1; round <= evolveRounds && len(passing) > 0; round++ {
+		passing = f.runRound(passing, round == evolveRounds)
+	}
+	logChanges(t, topics)
+}
+
+// exportRun is the outcome of `malachi export`.
+type exportRun struct {
+	directory string
+	isFresh   bool
+	code      int
+	messages  string
+}
+
+// runRound returns the topics that have passed. The others would only repeat their failures.
+func (f *fixture) runRound(topics []*evolvingTopic, isLast bool) (passed []*evolvingTopic) {
+	var directories []string
+	exports := map[*evolvingTopic][]exportRun{}
+	for _, e := range topics {
+		e.advance()
+		exports[e] = []exportRun{e.export(false)}
+		if isLast {
+			exports[e] = append(exports[e], e.export(true))
+		}
+		directories = append(directories, filepath.Join(f.lake, e.name))
+		for _, run := range exports[e] {
+			directories = append(directories, run.directory)
+		}
+	}
+	if out, err := f.command(f.t.Context(), "sync", "*", "--to", f.lake).CombinedOutput(); err != nil {
+		f.t.Errorf("sync: got %v, want success:\n%s", err, out)
+	}
+	found := f.readColumns(directories...)
+	stopped := 0
+	for _, e := range topics {
+		differences := e.checkTable(found[filepath.Join(f.lake, e.name)])
+		for _, run := range exports[e] {
+			differences = append(differences, e.checkExport(run, found[run.directory])...)
+			if run.code != exit.OK {
+				stopped++
+			}
+		}
+		if len(differences) == 0 {
+			passed = append(passed, e)
+			continue
+		}
+		f.t.Errorf("-evolve-topic %s:\n%s\nafter these steps:\n%s",
+			e.name, strings.Join(differences, "\n"), strings.Join(e.history, "\n"))
+	}
+	f.t.Logf("%d of %d topics have passed, and %d exports have stopped", len(passed), len(topics), stopped)
+	return passed
+}
+
+// export continues the topic's export, or makes a fresh one.
+func (e *evolvingTopic) export(isFresh bool) exportRun {
+	directory := filepath.Join(filepath.Dir(e.lake), "export of "+e.name)
+	if isFresh {
+		directory += ", fresh"
+	}
+	var out bytes.Buffer
+	root := cli.NewRoot(cli.Deps{Streams: terminal.Streams{In: strings.NewReader(""), Out: &out, Err: &out}})
+	args := []string{"export", e.name, "--to", directory, "--decode", "--server", e.server}
+	code := cli.Run(e.t.Context(), root, args)
+	return exportRun{directory: directory, isFresh: isFresh, code: code, messages: out.String()}
+}
+
+func (e *evolvingTopic) checkTable(got foundRows) []string {
+	if differences := checkRows("table", got, e.records); differences != nil {
+		return differences
+	}
+	want := e.newOracle(e.records).describeRows(e.records)
+	return columnComparer{}.compareFields("table: ", got.Fields, want.fields)
+}
+
+func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
+	label := "export"
+	if run.isFresh {
+		label = "fresh export"
+	}
+	held := e.records
+	switch {
+	case run.code == exit.Conflict && e.canStop(run):
+		held = held[:min(len(got.Labels), len(held))]
+	case run.code != exit.OK:
+		return []string{fmt.Sprintf("%s: got the exit code %d, want 0: %s", label, run.code, run.messages)}
+	}
+	if differences := checkRows(label, got, held); differences != nil || len(listVersions(held)) == 0 {
+		return differences
+	}
+	// The export can have looked ahead, at the versions that existed at some earlier time.
+	comparer := columnComparer{isExport: true, firstSeen: listVersions(held)[0]}
+	var fewest []string
+	for oracle := e.newOracle(held); oracle.last < len(e.versions); oracle.last++ {
+		differences := comparer.compareFields(label+": ", got.Fields, oracle.describeRows(held).fields)
+		if len(differences) == 0 {
+			return nil
+		}
+		if fewest == nil || len(differences) < len(fewest) {
+			fewest = differences
+		}
+	}
+	return fewest
+}
+
+// canStop reports whether an export has met a change that its files may be unable to represent. A
+// fresh export has looked ahead, so only versions before that of its first record can surprise it.
+func (e *evolvingTopic) canStop(run exportRun) bool {
+	used := listVersions(e.records)
+	last := slices.Max(used)
+	if run.isFresh {
+		last = used[0]
+	}
+	for _, version := range e.versions[slices.Min(used)+1 : last+1] {
+		if slices.ContainsFunc(version.changes, func(c schemaChange) bool { return c.canStopExport }) {
+			return true
+		}
+	}
+	return false
+}
+
+// checkRows wants each record once, and no errors.
+func checkRows(label string, got foundRows, records []modelCell) []string {
+	var labels []string
+	for _, record := range records {
+		labels = append(labels, record.place)
+	}
+	switch {
+	case got.Failure != "":
+		return []string{fmt.Sprintf("%s: got %s, want rows", label, got.Failure)}
+	case !slices.Equal(got.Labels, labels):
+		return []string{fmt.Sprintf("%s: got the rows %v, want %v", label, got.Labels, labels)}
+	case len(got.Errors) > 0:
+		return []string{fmt.Sprintf("%s: got the errors %v, want none", label, got.Errors)}
+	}
+	return nil
+}
+
+// listVersions returns the version of each record that is not a tombstone.
+func listVersions(records []modelCell) (used []int) {
+	for _, record := range records {
+		if record.value != nil {
+			used = append(used, record.version)
+		}
+	}
+	return used
+}
+
+// newOracle returns the oracle for the versions that some records have used.
+func (e *evolvingTopic) newOracle(records []modelCell) columnOracle {
+	used := listVersions(records)
+	oracle := columnOracle{format: e.generator.format, first: slices.Min(used), last: slices.Max(used)}
+	for _, version := range e.versions {
+		oracle.roots = append(oracle.roots, version.root)
+	}
+	return oracle
+}
+
+// logChanges shows how often the registry has accepted each change.
+func logChanges(t *testing.T, topics []*evolvingTopic) {
+	counts := map[string]int{}
+	for _, e := range topics {
+		for _, version := range e.versions {
+			for _, change := range version.changes {
+				counts[fmt.Sprintf("%s: %s", e.generator.format, change.name)]++
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		t.Logf("%s: %d times", name, counts[name])
+	}
+}
