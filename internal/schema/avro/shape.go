@@ -1,11 +1,14 @@
 package avro
 
 import (
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
+	"github.com/malachilog/malachi/storage"
 )
 
 // NameMessage implements shape.Describer.
@@ -16,7 +19,8 @@ func (n *node) Describe(name string) *shape.Type {
 	if i := slices.IndexFunc(n.branches, func(branch *node) bool { return branch.name == name }); i >= 0 {
 		n = n.branches[i]
 	}
-	return n.describe(map[*node]*shape.Type{})
+	d := describer{known: map[*node]*shape.Type{}}
+	return d.describe(n)
 }
 
 // Flatten implements shape.Flattener.
@@ -55,24 +59,51 @@ func (n *node) describeKind() *shape.Type {
 	return t
 }
 
-func (n *node) describe(known map[*node]*shape.Type) *shape.Type {
-	if known[n] != nil {
-		return known[n]
+type describer struct {
+	known map[*node]*shape.Type
+	// budget is for all defaults together.
+	budget schema.Budget
+}
+
+func (d *describer) describe(n *node) *shape.Type {
+	if d.known[n] != nil {
+		return d.known[n]
 	}
 	t := n.describeKind()
-	known[n] = t
-	for _, f := range n.fields {
-		t.Fields = append(t.Fields, shape.Field{Name: f.name, Type: f.describe(known), Aliases: f.aliases})
+	d.known[n] = t
+	if n.kind == kindRecord {
+		t.Name, t.Aliases = n.name, slices.Sorted(maps.Keys(n.aliases))
+	}
+	for i := range n.fields {
+		f := &n.fields[i]
+		described := shape.Field{Name: f.name, Type: d.describe(f.node), Aliases: f.aliases}
+		if f.hasDefault {
+			described.Default = sync.OnceValue(func() string { return d.formatDefault(f) })
+		}
+		t.Fields = append(t.Fields, described)
 	}
 	for _, branch := range n.branches {
-		t.Branches = append(t.Branches, branch.describe(known))
+		t.Branches = append(t.Branches, d.describe(branch))
 	}
 	if n.typeField != "" {
-		name := shape.Field{Name: n.typeField, Type: &shape.Type{Kind: shape.String}}
+		name := shape.NewTypeField(n.typeField, "")
 		t.Branches = append(t.Branches, &shape.Type{Kind: shape.Record, Fields: []shape.Field{name}})
 	}
 	if n.items != nil {
-		t.Items = n.items.describe(known)
+		t.Items = d.describe(n.items)
 	}
 	return t
+}
+
+// formatDefault returns a field's default as Flatten prints it, or "" if it is not valid.
+func (d *describer) formatDefault(f *field) string {
+	e := encoder{end: storage.LimitRecord.Max, budget: &d.budget}
+	if e.writeDefault(f) != nil {
+		return ""
+	}
+	printer := decoder{in: e.out, budget: &d.budget, prints: true, flattens: true}
+	if printer.read(f.node) != nil {
+		return ""
+	}
+	return string(printer.out)
 }

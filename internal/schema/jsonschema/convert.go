@@ -53,7 +53,7 @@ func (c *converter) convertSchema(from *library.Schema) *node {
 		return c.nodes[from]
 	}
 	n := c.addNode()
-	c.nodes[from], n.location, n.hasDefault = n, from.Location, from.Default != nil
+	c.nodes[from], n.location, n.fallback = n, from.Location, from.Default
 	if address, _, _ := strings.Cut(from.Location, "#"); !c.documents[address] {
 		c.fail(invalidf("a $ref to the metaschema %.200s is not supported: copy the part that you need", address))
 	}

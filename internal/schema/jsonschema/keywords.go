@@ -252,7 +252,7 @@ func (c *comparer) compareRequired(reader *node, w written) error {
 		if err := c.budget.Spend((1 + len(w.parts)) * (1 + len(name)/bytesPerStep)); err != nil {
 			return err
 		}
-		if property := reader.properties.nodes[name]; property != nil && property.hasDefault {
+		if property := reader.properties.nodes[name]; property != nil && property.fallback != nil {
 			continue
 		}
 		if !w.has(func(part *node) bool {

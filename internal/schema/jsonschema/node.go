@@ -18,8 +18,8 @@ type node struct {
 	id       int // unique in its schema
 	location string
 	// shape is a hash of all keywords, without annotations and the contents of children.
-	shape      [sha256.Size]byte
-	hasDefault bool
+	shape    [sha256.Size]byte
+	fallback *any // the keyword default, or nil
 
 	types types
 	enums []enum

@@ -2,6 +2,7 @@ package jsonschema
 
 import (
 	"cmp"
+	"encoding/json"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
@@ -119,7 +120,17 @@ func (d *describer) describeProperties(parts []*node) (fields []shape.Field) {
 		}
 	}
 	for i := range fields {
-		fields[i].Type = d.describe(chosen[fields[i].Name])
+		property := chosen[fields[i].Name]
+		fields[i].Type, fields[i].Default = d.describe(property), property.formatDefault
 	}
 	return fields
+}
+
+// formatDefault returns the JSON of the keyword default, or "".
+func (n *node) formatDefault() string {
+	if n == nil || n.fallback == nil {
+		return ""
+	}
+	text, _ := json.Marshal(*n.fallback) // it was parsed from JSON
+	return string(text)
 }

@@ -1,5 +1,7 @@
 package jsonschema
 
+import "cmp"
+
 // simplifyAll completes the nodes, once all of them exist.
 func (c *converter) simplifyAll() error {
 	done := map[*node]bool{}
@@ -34,7 +36,7 @@ func (c *converter) simplifyNode(n *node, done map[*node]bool) error {
 	done[n] = true
 	for _, part := range n.allOf {
 		n.types &= part.types
-		n.hasDefault = n.hasDefault || part.hasDefault
+		n.fallback = cmp.Or(n.fallback, part.fallback)
 	}
 	if n.branches != nil {
 		n.types = 0

@@ -27,7 +27,7 @@ func (f *file) Describe(name string) *shape.Type {
 	if field := f.nameTypeField(f.messages[name]); field != "" {
 		// A message that is nested in itself becomes JSON text, so only the outermost gets
 		// the column.
-		t.Fields = append(t.Fields, shape.Field{Name: field, Type: &shape.Type{Kind: shape.String}})
+		t.Fields = append(t.Fields, shape.NewTypeField(field, name))
 	}
 	return t
 }
@@ -86,7 +86,7 @@ func (known describer) describeMessage(m *message) *shape.Type {
 	case m.form != formPlain:
 		return &shape.Type{Kind: shape.JSON}
 	}
-	t := &shape.Type{Kind: shape.Record, IsDecimal: m.name == "confluent.type.Decimal"}
+	t := &shape.Type{Kind: shape.Record, Name: m.name, IsDecimal: m.name == "confluent.type.Decimal"}
 	known[m] = t
 	for _, f := range m.fields {
 		described := known.describeField(f)
@@ -98,8 +98,8 @@ func (known describer) describeMessage(m *message) *shape.Type {
 
 func (known describer) describeField(f *field) shape.Field {
 	if f.isMap() {
-		items := known.describeField(f.message.fields[1]).Type
-		return shape.Field{Name: f.name, Type: &shape.Type{Kind: shape.Map, Items: items}, Absent: "{}"}
+		t := &shape.Type{Kind: shape.Map, Items: known.describeField(f.message.fields[1]).Type}
+		return shape.Field{Name: f.name, Type: t, Default: shape.Constant("{}")}
 	}
 	t, zero := &shape.Type{Kind: shape.Integer}, "0"
 	switch f.kind {
@@ -124,5 +124,5 @@ func (known describer) describeField(f *field) shape.Field {
 	} else if !f.isImplicit {
 		zero = ""
 	}
-	return shape.Field{Name: f.name, Type: t, Absent: zero}
+	return shape.Field{Name: f.name, Type: t, Default: shape.Constant(zero)}
 }

@@ -32,6 +32,16 @@ func NameTypeField(isTaken func(string) bool) string {
 	return name
 }
 
+// NewTypeField returns the field that holds the type of a record. Earlier versions of a schema can
+// lack it, so its default is the type's name.
+func NewTypeField(field, typeName string) Field {
+	quoted, _ := jsontext.AppendQuote(nil, typeName) // schemas are UTF-8
+	return Field{Name: field, Type: &Type{Kind: String}, Default: Constant(string(quoted)), IsTypeName: true}
+}
+
+// Constant returns a value for Field.Default.
+func Constant(json string) func() string { return func() string { return json } }
+
 // AddTypeField adds a member to the compact object with which text ends.
 func AddTypeField(text []byte, field, typeName string) []byte {
 	if text = text[:len(text)-1]; text[len(text)-1] != '{' {
@@ -72,6 +82,10 @@ const (
 // Type describes a value. Types are shared, and can form cycles.
 type Type struct {
 	Kind Kind
+	// Name is the full name of an Avro record or a Protobuf message, and Aliases are its former
+	// names.
+	Name    string
+	Aliases []string
 	// Precision and Scale are those of a Decimal.
 	Precision, Scale int
 	// PerSecond is the unit of a time that can also be given as a number, or 0.
@@ -90,8 +104,11 @@ type Type struct {
 type Field struct {
 	Name string
 	Type *Type
-	// Absent is the JSON that a missing member stands for; "" means null.
-	Absent string
+	// Default, if not nil, returns the JSON that a record without the field stands for, or "" if
+	// there is none. It is a function, because a short default can expand to a large value.
+	Default func() string
+	// IsTypeName marks the field that a Flattener adds.
+	IsTypeName bool
 	// Number identifies a Protobuf field in all versions, and Aliases are the former names of an
 	// Avro field.
 	Number  int
