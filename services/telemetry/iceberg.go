@@ -8,9 +8,9 @@ import (
 
 // IcebergTotals sum up a process of `malachi-iceberg sync`.
 type IcebergTotals struct {
-	Records, Gaps, ErasedKeys int64
-	Tables, FailedTables      int
-	Lag, ErasureAge           time.Duration // the highest
+	Records, Gaps, ErasedKeys, Misfits int64
+	Tables, FailedTables               int
+	Lag, ErasureAge                    time.Duration // the highest
 }
 
 // ForIceberg returns the metrics of a writer of Iceberg tables.
@@ -25,6 +25,8 @@ func declareIceberg(s *instrumentSet, read func() IcebergTotals) func(metric.Obs
 	records := s.newCounter("malachi.iceberg.records", "{record}", "Rows that this process has committed.")
 	gaps := s.newCounter("malachi.iceberg.gaps", "{gap}", "Gaps that this process has recorded in its tables.")
 	erased := s.newCounter("malachi.iceberg.erased_keys", "{key}", "Erasures that this process has completed.")
+	misfits := s.newCounter("malachi.iceberg.misfit_records", "{record}",
+		"Committed rows in which a declared field does not fit its column, and is only in `_value`.")
 	tables := s.newGauge("malachi.iceberg.tables", "{table}", "Topics that are kept as tables.")
 	failed := s.newGauge("malachi.iceberg.failed_tables", "{table}", "Tables whose last update has failed.")
 	lag := s.newSeconds("malachi.iceberg.lag", "The longest time since a table had all records of its topic.")
@@ -35,6 +37,7 @@ func declareIceberg(s *instrumentSet, read func() IcebergTotals) func(metric.Obs
 		o.ObserveInt64(records, t.Records)
 		o.ObserveInt64(gaps, t.Gaps)
 		o.ObserveInt64(erased, t.ErasedKeys)
+		o.ObserveInt64(misfits, t.Misfits)
 		o.ObserveInt64(tables, int64(t.Tables))
 		o.ObserveInt64(failed, int64(t.FailedTables))
 		o.ObserveFloat64(lag, t.Lag.Seconds())

@@ -45,6 +45,6 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 	}
 	program.Prepare(root, std, nil)
-	root.AddCommand(newSync(std), newErase(std))
+	root.AddCommand(newSync(std), newErase(std), newRepair(std))
 	return root
 }

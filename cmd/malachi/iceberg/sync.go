@@ -31,8 +31,9 @@ the topic's name in lower case, with _ for each dot and hyphen.
 
 The position is stored in the table. Run the same command again to add newer
 records, or to resume after a crash. Each field of an Avro, Protobuf or JSON
-Schema value gets a column. A record that does not fit keeps its bytes, with the
-reason in the column _error.
+Schema value gets one column. If a newer schema widens its type or adds it with
+a default, the earlier rows are rewritten. A record that does not fit keeps its
+value, with the reason in the column _error.
 
 When a key is erased from the topic, its earlier rows are removed from the
 table, its files and its snapshots. Small files are merged, and old snapshots
@@ -139,6 +140,9 @@ func describeProgress(t writer.Totals) string {
 func (o *syncOptions) reportEnd(ctx context.Context, t writer.Totals, err error, say func(string, ...any)) error {
 	if err == nil || t.Records > 0 {
 		say("added %s to %s", terminal.Count(t.Records, "row"), terminal.Count(t.Tables, "table"))
+	}
+	if t.Misfits > 0 {
+		say("a field did not fit its column in %s: see the column _error", terminal.Count(t.Misfits, "row"))
 	}
 	switch {
 	case ctx.Err() != nil && o.follow: // its problems were reported as they arose

@@ -11,7 +11,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/iceberg-go"
-	"github.com/apache/iceberg-go/table"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 )
@@ -89,24 +88,12 @@ func (b *rowBuffer) cut(source iter.Seq[Row]) iter.Seq[chunk] {
 	}
 }
 
-// adopt extends the attempt's schema by the columns of the following rows.
-func (b *rowBuffer) adopt(layout *rows.Column) error {
-	a := b.attempt
-	fields, err := a.evolution.extendFields(a.schema.Fields(), layout.Fields)
-	if err != nil {
+// adopt gives the attempt the schema of the following rows.
+func (b *rowBuffer) adopt(layout *rows.Column) (err error) {
+	if b.schema, b.fields, err = b.attempt.mapLayout(layout); err != nil {
 		return err
 	}
-	if a.evolution.lastID > max(a.base.LastColumnID(), a.schema.HighestFieldID()) {
-		id := 0
-		for _, s := range a.base.Schemas() {
-			id = max(id, s.ID+1)
-		}
-		a.schema = iceberg.NewSchemaWithIdentifiers(id, a.schema.IdentifierFieldIDs, fields...)
-	}
-	if b.schema, err = table.SchemaToArrowSchema(a.schema, nil, true, false); err != nil {
-		return err
-	}
-	b.fields, b.nullRow = mapCells(arrow.StructOf(b.schema.Fields()...), layout), rows.NullBytes*a.evolution.lastID
+	b.nullRow = rows.NullBytes * b.attempt.evolution.lastID
 	return nil
 }
 

@@ -207,8 +207,8 @@ func TestColumnsFollowTheSchemas(t *testing.T) {
 			`{"big":"18446744073709551615","stock":{"k":4}}`)
 		w.add(client.Record{Value: schema.AppendPrefix(nil, 99)})
 		check(t, w.sync())
-		w.wantRows(`1 (null) [{"n":null,"sku":"a"}] (null); (null) 2.5 [{"n":3,"sku":"b"}] (null); `+
-			`(null) (null) (null) (null); (null) (null) (null) (null)`, "price", "price_2", "items", "note")
+		w.wantRows(`1 [{"n":null,"sku":"a"}] (null); 2.5 [{"n":3,"sku":"b"}] (null); `+
+			`(null) (null) (null); (null) (null) (null)`, "price", "items", "note")
 		w.wantRows(`(null) (null) (null); (null) (null) (null); 18446744073709551615 [{"key":"k","value":4}] (null); `+
 			`(null) (null) schema 99: not registered`, "big", "stock", "_error")
 	})
@@ -229,7 +229,7 @@ func TestNamesThatEnginesReserveOrSplitGetOtherColumns(t *testing.T) {
 			names = append(names, f.Name)
 		}
 		slices.Sort(names)
-		if got, want := strings.Join(names, " "), "_1 _file_2 a a_b a_b_2 append_date_2 at größe x_"; got != want {
+		if got, want := strings.Join(names, " "), "_1 _file_2 a a_b a_b_2 append_date_2 at größe x𠀀"; got != want {
 			t.Errorf("the columns are %s, want %s", got, want)
 		}
 		w.wantRows(`6 4 {"b":2} 5 7 (null)`, "_1", "_file_2", "a", "append_date_2", "größe", "_error")
@@ -281,6 +281,6 @@ func TestManyNullItemsOfAWideRecordStayText(t *testing.T) {
 			`{"type":"record","name":"I","fields":[`+strings.Join(fields, ",")+`]}]}}`),
 			`{"items":[`+strings.Repeat("null,", 30_000)+`null]}`)
 		check(t, w.sync())
-		w.wantRows("a part of the value fits no column: see _value", "_error")
+		w.wantRows("the value does not fit its column: see _value", "_error")
 	})
 }

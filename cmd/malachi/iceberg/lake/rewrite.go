@@ -30,9 +30,13 @@ func readWhole(f iceberg.DataFile) table.FileScanTask {
 // readRows reads some columns, or all, in the table's current schema. A row of those columns has at
 // most rowBytes.
 func (t *Table) readRows(ctx context.Context, tasks []table.FileScanTask, rowBytes int, columns ...string) batches {
+	return readVersion(ctx, t.current, tasks, rowBytes, columns...)
+}
+
+func readVersion(ctx context.Context, v *version, tasks []table.FileScanTask, rowBytes int, columns ...string) batches {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		files := &libraryIO{ctx: ctx, place: t.current.place}
-		scan := table.New(nil, t.current.Metadata, "", files.load, nil).Scan(
+		files := &libraryIO{ctx: ctx, place: v.place}
+		scan := table.New(nil, v.Metadata, "", files.load, nil).Scan(
 			table.WithSelectedFields(columns...), table.WithMaxConcurrency(1),
 			table.WithArrowBatchSize(min(maxBatchRows, 1+batchBytes/max(rowBytes, 1))))
 		for i := range tasks { // one at a time, so that the library does not read ahead
@@ -101,17 +105,38 @@ func (t *Table) beginRewrite(ctx context.Context, operation table.Operation) (*r
 
 // replace writes the rows of some files of one day, as change returns them, to a new file.
 func (r *rewriter) replace(ctx context.Context, files []iceberg.DataFile, change func(batches) batches) error {
+	schema, err := table.SchemaToArrowSchema(r.schema, nil, true, false)
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		r.removed[f.FilePath()] = true
+	}
+	return r.withRows(ctx, files, func(all batches) error { return r.writeFiles(ctx, r.schema, schema, change(all)) })
+}
+
+// withRows passes the rows of some files, in the attempt's schema, to use. It waits for the table's
+// turn, because whole rows need much memory.
+func (r *rewriter) withRows(ctx context.Context, files []iceberg.DataFile, use func(batches) error) error {
+	if turn := r.table.Turn; turn != nil {
+		select {
+		case turn <- struct{}{}:
+			defer func() { <-turn }()
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
 	var tasks []table.FileScanTask
 	for _, f := range files {
 		task, isPlanned := r.withDeletes[f.FilePath()]
 		if !isPlanned {
 			task = readWhole(f)
 		}
-		tasks, r.removed[f.FilePath()] = append(tasks, task), true
+		tasks = append(tasks, task)
 	}
-	schema, err := table.SchemaToArrowSchema(r.schema, nil, true, false)
+	staged, err := table.UpdateTableMetadata(r.base.Metadata, r.listSchemaUpdates(r.schema), "")
 	if err != nil {
 		return err
 	}
-	return r.writeFiles(ctx, r.schema, schema, change(r.table.readRows(ctx, tasks, r.State.LargestRow)))
+	return use(readVersion(ctx, &version{Metadata: staged, place: r.base.place}, tasks, r.State.LargestRow))
 }

@@ -1,8 +1,10 @@
 package lake
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/apache/iceberg-go"
 
@@ -14,8 +16,50 @@ import (
 // unsignedDigits hold any unsigned integer of 64 bits. Iceberg has no such type.
 const unsignedDigits = 20
 
-// evolution adds columns to a schema. It never changes one, so it needs none of Iceberg's
-// promotions.
+// During a rewrite, no column has the field's name. A query of the field then fails, instead of
+// omitting the rows that are in the other column (INV-I4).
+const (
+	pendingPrefix = rows.RewritePrefix + "new_"
+	retiredPrefix = rows.RewritePrefix + "old_"
+)
+
+// docPrefix starts the doc of a column that does not have its field's name.
+const docPrefix = "Holds the field "
+
+// nameColumn returns the name that the column at a position of its record has in the table.
+func nameColumn(c *rows.Column, position int) string {
+	switch {
+	case c.IsRetired:
+		return fmt.Sprint(retiredPrefix, position, "_", c.Name)
+	case c.IsPending:
+		return pendingPrefix + c.Name
+	}
+	return c.Name
+}
+
+// adopt makes the attempt's schema that of a layout, and gives each column its field ID.
+func (a *Attempt) adopt(layout *rows.Column) error {
+	fields, err := a.evolution.extendFields(a.schema.Fields(), layout.Fields)
+	if err != nil {
+		return err
+	}
+	next := iceberg.NewSchemaWithIdentifiers(0, a.schema.IdentifierFieldIDs, fields...)
+	if next.Equals(a.schema) {
+		return nil
+	}
+	a.schema = next
+	for _, s := range a.base.Schemas() {
+		if next.Equals(s) { // a catalog would not add it again
+			next.ID = s.ID
+			break
+		}
+		next.ID = max(next.ID, s.ID+1)
+	}
+	return nil
+}
+
+// evolution adds, renames and drops the fields of a schema. It never changes a type, so it needs
+// none of Iceberg's promotions.
 type evolution struct{ lastID int }
 
 func (e *evolution) takeID() int {
@@ -23,27 +67,63 @@ func (e *evolution) takeID() int {
 	return e.lastID
 }
 
-// extendFields returns the fields with the columns that they lack. Fields that others have added
-// stay, and get nulls.
+// extendFields returns the fields for some columns. Fields that others have added stay, and get
+// nulls.
 func (e *evolution) extendFields(fields []iceberg.NestedField, columns []*rows.Column) ([]iceberg.NestedField, error) {
-	fields, positions := slices.Clone(fields), map[string]int{}
-	for i, f := range fields {
-		positions[f.Name] = i
+	fields, err := renameFields(fields, columns)
+	if err != nil {
+		return nil, err
 	}
-	for _, c := range columns {
-		if _, exists := positions[c.Name]; !exists {
-			positions[c.Name] = len(fields)
-			fields = append(fields, iceberg.NestedField{ID: e.takeID(), Name: c.Name})
+	next := 0 // a new field follows that of the previous column, so a successor keeps its position
+	for i, c := range columns {
+		name := nameColumn(c, i)
+		position := slices.IndexFunc(fields, func(f iceberg.NestedField) bool { return f.Name == name })
+		if position < 0 {
+			position = next
+			fields = slices.Insert(fields, position, iceberg.NestedField{ID: e.takeID(), Name: name})
 		}
-	}
-	for _, c := range columns {
-		f := &fields[positions[c.Name]]
-		var err error
+		if !c.IsRetired {
+			next = position + 1
+		}
+		f := &fields[position]
+		c.ID, f.Doc = f.ID, describeColumn(c, f.Doc)
 		if f.Type, err = e.extendType(f.Type, c); err != nil {
 			return nil, fmt.Errorf("column %s: %w", c.Name, err)
 		}
 	}
 	return fields, nil
+}
+
+// renameFields returns a copy of the fields with the names of their columns, and without the retired
+// fields whose columns are gone.
+func renameFields(fields []iceberg.NestedField, columns []*rows.Column) (renamed []iceberg.NestedField, _ error) {
+	names, isTaken := map[int]string{}, map[string]bool{}
+	for i, c := range columns {
+		names[c.ID] = nameColumn(c, i)
+	}
+	for _, f := range fields {
+		name, hasColumn := names[f.ID]
+		if !hasColumn && strings.HasPrefix(f.Name, retiredPrefix) {
+			continue
+		}
+		if f.Name = cmp.Or(name, f.Name); isTaken[f.Name] {
+			return nil, fmt.Errorf("a field is now named %s, like a column that another engine has added: "+
+				"rename that column: %w", f.Name, ledger.ErrUnfit)
+		}
+		renamed, isTaken[f.Name] = append(renamed, f), true
+	}
+	return renamed, nil
+}
+
+// describeColumn returns the doc of a column. It keeps one that someone else has written.
+func describeColumn(c *rows.Column, doc string) string {
+	switch {
+	case doc != "" && !strings.HasPrefix(doc, docPrefix):
+		return doc
+	case c.Name == c.Field || len(c.Field)+len(c.Sources) == 0: // the record's own columns have no field
+		return ""
+	}
+	return docPrefix + `"` + c.Field + `".`
 }
 
 // extendType returns the type of a column, whose present type may be nil.
@@ -72,8 +152,8 @@ func (e *evolution) extendType(present iceberg.Type, c *rows.Column) (_ iceberg.
 			return t, nil
 		}
 	}
-	return nil, fmt.Errorf("the table has it as %s, which cannot hold values of the kind %s: rename it: %w",
-		present.Type(), c.Kind, ledger.ErrUnfit)
+	return nil, fmt.Errorf("the table has it as %s, which cannot hold values of the kind %s: "+
+		"rename it if another engine has added it, or else drop it: %w", present.Type(), c.Kind, ledger.ErrUnfit)
 }
 
 // startType returns the type of a new column, without its children.

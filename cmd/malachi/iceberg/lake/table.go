@@ -26,6 +26,8 @@ import (
 type Table struct {
 	// State is that of the last load or commit.
 	State ledger.State
+	// Turn, if not nil, has the capacity 1. Of the tables that share it, one at a time rewrites files.
+	Turn chan struct{}
 
 	catalog     Catalog
 	topic, name string
@@ -34,6 +36,8 @@ type Table struct {
 	index       index
 	sweptAt     int64 // the sequence number at which this process has last swept the table
 	pass        *pass // the erasures in progress, or nil
+	filled      filledFiles
+	survey      *Survey // in progress, or nil
 }
 
 // NewTable does no I/O.
@@ -89,7 +93,10 @@ func (t *Table) LoadOrCreate(ctx context.Context) error {
 func (t *Table) IsLoaded() bool { return t.current != nil }
 
 // Release frees the memory of the metadata, until the next Load.
-func (t *Table) Release() { t.current, t.index, t.State.Columns = nil, index{}, nil }
+func (t *Table) Release() {
+	t.current, t.index = nil, index{}
+	t.State.Columns, t.State.Families = nil, nil
+}
 
 // ID returns a short text that tells the table from others of the same topic.
 func (t *Table) ID() string { return t.current.TableUUID().String()[:8] }

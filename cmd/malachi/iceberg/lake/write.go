@@ -3,6 +3,7 @@ package lake
 import (
 	"context"
 	"iter"
+	"slices"
 	"strconv"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -19,6 +20,9 @@ const rowGroupBytes = 16 << 20
 func (a *Attempt) listSchemaUpdates(schema *iceberg.Schema) []table.Update {
 	if schema.ID == a.base.CurrentSchema().ID {
 		return nil
+	}
+	if slices.ContainsFunc(a.base.Schemas(), func(s *iceberg.Schema) bool { return s.ID == schema.ID }) {
+		return []table.Update{table.NewSetCurrentSchemaUpdate(schema.ID)}
 	}
 	return []table.Update{table.NewAddSchemaUpdate(schema), table.NewSetCurrentSchemaUpdate(-1)}
 }

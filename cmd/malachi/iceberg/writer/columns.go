@@ -2,8 +2,8 @@ package writer
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
@@ -20,18 +20,31 @@ type rowMaker struct {
 }
 
 func (w *Writer) newRowMaker(ctx context.Context, e *entry, state *ledger.State) (*rowMaker, error) {
-	var columns []*rows.Column
-	if len(state.Columns) > 0 && (json.Unmarshal(state.Columns, &columns) != nil || !rows.AreValid(columns)) {
-		return nil, fmt.Errorf("the columns in the table's property %s are damaged: set it to its last value: %w",
-			ledger.Property, ledger.ErrUnfit)
+	converter, err := w.newConverter(ctx, e)
+	if err != nil {
+		return nil, err
 	}
-	m := &rowMaker{
-		state: state, converter: rows.NewConverter(w.deps.Source.NewDecoder(ctx, e.undecoded), rows.Iceberg),
-		hasNewColumns: true,
+	m := &rowMaker{state: state, converter: converter, hasNewColumns: true}
+	converter.OnChange = func(schema.ID, bool) { m.hasNewColumns = true }
+	converter.OnMisfit = func(field string) {
+		state.Misfits++
+		e.warnOfMisfit(field)
 	}
-	m.converter.Restore(columns)
-	m.converter.OnChange = func(schema.ID, bool) { m.hasNewColumns = true }
 	return m, nil
+}
+
+// newConverter returns a converter with the columns of the loaded table.
+func (w *Writer) newConverter(ctx context.Context, e *entry) (*rows.Converter, error) {
+	mapping, err := e.table.ReadMapping()
+	if err != nil {
+		return nil, err
+	}
+	return rows.NewConverter(mapping, w.deps.Source.NewDecoder(ctx, e.undecoded), e.topic, w.sayOf(e)), nil
+}
+
+// sayOf returns a function that prints a line about a topic.
+func (w *Writer) sayOf(e *entry) func(format string, args ...any) {
+	return func(format string, args ...any) { w.deps.Say("topic %s: %s", e.topic, fmt.Sprintf(format, args...)) }
 }
 
 // convert returns the table's next row. After an error, the record could be decoded later.
@@ -45,9 +58,19 @@ func (m *rowMaker) convert(record *client.Record) (lake.Row, error) {
 }
 
 // storeColumns updates the state for the commit.
-func (m *rowMaker) storeColumns() (err error) {
-	if fields := m.converter.Fields(); len(fields) > 0 {
-		m.state.Columns, err = json.Marshal(fields)
+func (m *rowMaker) storeColumns() error { return lake.StoreMapping(m.state, m.converter.Mapping) }
+
+// rewrite makes the earlier rows follow a change of the columns.
+func (w *Writer) rewrite(ctx context.Context, e *entry) (hasMore bool, _ error) {
+	t := e.table
+	if !t.State.IsRewriting() {
+		return false, nil
 	}
-	return err
+	if err := t.Rewrite(ctx, time.Now().Add(maxSlice)); err != nil {
+		return false, err
+	}
+	if !t.State.IsRewriting() {
+		w.sayOf(e)("the earlier rows are rewritten, and each field has its column again")
+	}
+	return t.State.IsRewriting(), nil
 }

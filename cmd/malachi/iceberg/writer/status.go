@@ -28,6 +28,7 @@ type Totals struct {
 // Sum does not block.
 func (w *Writer) Sum() (t Totals) {
 	t.Read, t.Records, t.Gaps, t.ErasedKeys = w.read.Load(), w.committed.Load(), w.gaps.Load(), w.erased.Load()
+	t.Misfits = w.misfits.Load()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	t.Tables = len(w.tables)

@@ -61,17 +61,16 @@ func (w *Writer) addTopics(topics []string) {
 	defer w.mu.Unlock()
 	for _, topic := range topics {
 		if w.tables[topic] == nil {
-			w.tables[topic] = &entry{
-				topic: topic, table: lake.NewTable(w.deps.Catalog, topic), backoff: newBackoff(),
-				status: status{caughtUp: time.Now()},
-			}
+			t := lake.NewTable(w.deps.Catalog, topic)
+			t.Turn = w.turn
+			w.tables[topic] = &entry{topic: topic, table: t, backoff: newBackoff(), status: status{caughtUp: time.Now()}}
 		}
 	}
 }
 
-// forgetIfDeleted ends the visits of a table whose topic is gone, unless it has erasures to finish.
+// forgetIfDeleted ends the visits of a table whose topic is gone, unless it has work to finish.
 func (w *Writer) forgetIfDeleted(e *entry) {
-	if !e.isDeleted || e.failure != nil || e.table.State.Erasures.Count > 0 {
+	if !e.isDeleted || e.failure != nil || e.table.State.Erasures.Count > 0 || e.table.State.IsRewriting() {
 		return
 	}
 	w.deps.Say("topic %s was deleted; its table stays, without the records and erasures since its last commit: "+

@@ -3,7 +3,6 @@ package writer
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -25,8 +25,8 @@ const (
 // visits is what one visit leaves to the next. Losing it costs only work.
 type visits struct {
 	tableID string
-	// rows and gaps are the table's counts when it was last seen.
-	rows, gaps int64
+	// These are the table's counts when it was last seen.
+	rows, gaps, misfits int64
 
 	maintainedAt     time.Time
 	maintainedCommit int64
@@ -34,6 +34,8 @@ type visits struct {
 
 	undecoded                      *codec.Report
 	reminder, rivals, uncheckedGap reminder
+	warnOfMisfit                   func(field string)
+	hasReportedFaults              bool
 
 	erasureVisits
 }
@@ -47,7 +49,9 @@ func (w *Writer) visit(ctx context.Context, e *entry) (hasMore bool, _ error) {
 	}
 	defer w.observe(e)
 	var first error
-	for _, task := range []func(context.Context, *entry) (bool, error){w.append, w.moveGroup, w.erase, w.maintain} {
+	for _, task := range []func(context.Context, *entry) (bool, error){
+		w.check, w.append, w.moveGroup, w.rewrite, w.erase, w.maintain,
+	} {
 		if !e.table.IsLoaded() || ctx.Err() != nil {
 			break
 		}
@@ -84,10 +88,8 @@ func (w *Writer) load(ctx context.Context, e *entry) error {
 	if e.tableID != t.ID() {
 		w.deps.Say("topic %s: its table is %s, at %s", e.topic, lake.NameTable(e.topic), t.Location())
 		e.visits = visits{
-			tableID: t.ID(), rows: t.State.Rows, gaps: t.State.GapCount,
-			undecoded: &codec.Report{Say: func(format string, args ...any) {
-				w.deps.Say("topic %s: %s", e.topic, fmt.Sprintf(format, args...))
-			}},
+			tableID: t.ID(), rows: t.State.Rows, gaps: t.State.GapCount, misfits: t.State.Misfits,
+			undecoded: &codec.Report{Say: w.sayOf(e)}, warnOfMisfit: rows.NewMisfitWarner(w.sayOf(e)),
 		}
 	}
 	if t.State.Run != w.run && t.State.Rows > e.rows && e.rivals.isDue(true) {
@@ -120,12 +122,13 @@ func (w *Writer) observe(e *entry) {
 	s := &e.table.State
 	if s.Run == w.run {
 		w.committed.Add(s.Rows - e.rows)
+		w.misfits.Add(s.Misfits - e.misfits)
 		w.gaps.Add(s.GapCount - e.gaps)
 		for _, g := range s.Gaps[max(0, len(s.Gaps)-int(s.GapCount-e.gaps)):] {
 			w.deps.Say("topic %s: gap: %s", e.topic, describeGap(g))
 		}
 	}
-	e.rows, e.gaps = s.Rows, s.GapCount
+	e.rows, e.gaps, e.misfits = s.Rows, s.GapCount, s.Misfits
 	if !s.UncheckedSince.IsZero() && e.uncheckedGap.isDue(true) {
 		w.deps.Say("topic %s: a gap may have hidden an erasure: repeat the topic's erasures with `malachi-iceberg "+
 			"erase`, and then pass it --accept-gaps", e.topic)

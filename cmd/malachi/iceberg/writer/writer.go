@@ -79,7 +79,9 @@ type Writer struct {
 	deps Deps
 	run  string // identifies the process in a table's state
 
-	read, committed, gaps, erased atomic.Int64
+	read, committed, gaps, erased, misfits atomic.Int64
+	// turn is the lake.Table.Turn of all tables.
+	turn chan struct{}
 
 	mu     sync.Mutex
 	tables map[string]*entry // by topic; only Run changes the map
@@ -108,7 +110,9 @@ type entry struct {
 
 // New starts nothing.
 func New(cfg Config, deps Deps) *Writer {
-	return &Writer{cfg: cfg, deps: deps, run: rand.Text()[:10], tables: map[string]*entry{}}
+	return &Writer{
+		cfg: cfg, deps: deps, run: rand.Text()[:10], turn: make(chan struct{}, 1), tables: map[string]*entry{},
+	}
 }
 
 // Run returns the failures of the tables that it has given up. It returns after its last commits

@@ -43,6 +43,9 @@ type Decoder struct {
 	// MayHaveBinaryKeys exempts the prefixes of keys from NeedsSchemas. A number of 8 bytes often
 	// looks like one. A filter has no exemption, because it would drop the record.
 	MayHaveBinaryKeys bool
+	// FindVersion, if not nil, returns the ID and the number of a subject's version, or of its latest
+	// version for 0. Both are 0 if it is not available.
+	FindVersion func(subject string, version int32) (schema.ID, int32)
 
 	inner  schema.Decoder
 	report *Report
@@ -52,6 +55,10 @@ type Decoder struct {
 	// isRegistryDown means that lookups are not repeated, until inner forgets its failures.
 	isRegistryDown bool
 	err            error
+
+	// versions has the IDs that were looked up in the subject versionsOf, or 0 for a deleted version.
+	versionsOf string
+	versions   map[int32]schema.ID
 
 	key, value []byte
 	headers    []batch.RecordHeader
@@ -71,6 +78,14 @@ func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decode
 			}
 			return compiled, err
 		})
+	}
+	d.FindVersion = func(subject string, version int32) (_ schema.ID, found int32) {
+		named, _ := d.retryLookup(ctx, func() (schema.Compiled, error) { // see Err
+			_, res, err := fetchSource(ctx, s, &v1.SchemaName{Subject: subject, Version: version})
+			found = res.GetVersion()
+			return schema.Compiled{ID: schema.ID(res.GetId())}, err
+		})
+		return named.ID, found
 	}
 	return d
 }

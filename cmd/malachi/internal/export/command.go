@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -38,8 +39,9 @@ of newer schemas. A record that does not fit its schema is exported as bytes,
 with the reason in the column _error. The export waits for a registry that is
 down, and stops at a schema that is not registered or needs a grant.
 
-Exit code 5 means a conflict with another export, 7 an interrupt before the end,
-and 8 that the export skipped records that were trimmed, lost or damaged.`
+Exit code 5 means a conflict with another export, or a change of the schema that
+the earlier files cannot represent. 7 means an interrupt before the end, and 8
+that the export skipped records that were trimmed, lost or damaged.`
 
 type options struct {
 	buckets                   bucketurl.Opener
@@ -191,7 +193,7 @@ func (o *options) exportTopic(
 		decoder.MayHaveBinaryKeys = !codec.HasKeySubject(ctx, s, topic)
 		decoder.Configure(&cfg)
 		decoder.ResolveFilter(ctx, s, topic, &cfg.Filter)
-		e.typed = newConverter(decoder, o.format.Value, say)
+		e.decoding = &decoding{decoder: decoder, say: say}
 	}
 	e.log.spec.ByTimestamp = o.byTimestamp
 	resumed, err := e.open(ctx, cfg.From)
@@ -233,6 +235,10 @@ func (o *options) configureDecoder(d *codec.Decoder, say func(format string, arg
 func (o *options) reportEnd(e *exporter, interrupted bool) error {
 	e.log.warn("exported %s in %s to %s",
 		terminal.Count(e.total.records, "record"), terminal.Count(e.total.files, "file"), o.to)
+	if e.decoding != nil && e.decoding.misfits > 0 {
+		e.log.warn("a field did not fit its column in %s: see the column _error",
+			terminal.Count(e.decoding.misfits, "record"))
+	}
 	switch {
 	case e.total.gaps > 0:
 		return fmt.Errorf("records are missing: skipped %s, listed in %s: %w",
@@ -248,6 +254,10 @@ func (o *options) explainError(s *session.Session, err error) error {
 	if ok && (e.Reason == v1.Reason_INVALID_CURSOR || e.Reason == v1.Reason_BEYOND_END) {
 		return fmt.Errorf("the export in %s belongs to another cluster, or the topic was recreated or restored: "+
 			"check --server, or pass another --to (%s): %w", o.to, e.Reason, storage.ErrConflict)
+	}
+	if errors.Is(err, rows.ErrFilesOutdated) {
+		return fmt.Errorf("export to %s: %w: the files so far are right; export the topic again with another --to, "+
+			"or keep it as a table with malachi-iceberg, which rewrites its files", o.to, err)
 	}
 	if errors.Is(err, codec.ErrNoSchema) {
 		return fmt.Errorf("export to %s: %w: import the schema or get a grant for its subject, and run the command "+

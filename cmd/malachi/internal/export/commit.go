@@ -17,14 +17,15 @@ import (
 )
 
 const (
-	// stateVersion is that of a new export without --decode. An existing one keeps its version.
+	// stateVersion is that of a new export without further flags. An existing one keeps its version.
 	stateVersion = sequenceVersion
 	// sequenceVersion is the first version whose files have the columns sequence and partition.
 	sequenceVersion = 2
-	// typedVersion is that of an export with --decode, which older exporters must not continue.
-	typedVersion = 3
-	// timestampVersion is the same for --by-timestamp.
+	// timestampVersion is that of an export with --by-timestamp, which older exporters must not
+	// continue.
 	timestampVersion = 4
+	// typedVersion is the same for --decode. Such an export gets it with its next commit.
+	typedVersion = 5
 
 	commitPrefix = "_malachi/commits/"
 	stagedPrefix = "_malachi/staged/"
@@ -59,15 +60,15 @@ type spec struct {
 	ByTimestamp bool `json:"by_timestamp,omitempty"`
 }
 
-// chooseVersion returns the version of a new export.
-func (s spec) chooseVersion() int {
-	if s.ByTimestamp {
+// chooseVersion returns the version of the next commit. last is 0 for a new export.
+func (s spec) chooseVersion(last int) int {
+	switch {
+	case s.Decode:
+		return typedVersion
+	case s.ByTimestamp:
 		return timestampVersion
 	}
-	if s.Decode {
-		return typedVersion
-	}
-	return stateVersion
+	return cmp.Or(last, stateVersion)
 }
 
 // formatArguments returns the command line that continues the export.
@@ -91,7 +92,8 @@ type commit struct {
 	Dates  []string `json:"dates,omitempty"`
 	Gaps   []gap    `json:"gaps,omitempty"`
 	// Columns are those of the values' fields, in all files so far.
-	Columns []*rows.Column `json:"columns,omitempty"`
+	Columns  []*rows.Column `json:"columns,omitempty"`
+	Families []*rows.Family `json:"families,omitempty"`
 }
 
 // gap describes records that could not be exported.
@@ -134,8 +136,9 @@ type commitLog struct {
 	run   string // unique to this process
 	warn  func(format string, args ...any)
 	last  commit // its Number is 0 before the first commit
-	// columns are stored by the next commit.
-	columns []*rows.Column
+	// columns and families are stored by the next commit.
+	columns  []*rows.Column
+	families []*rows.Family
 }
 
 // resume loads the newest commit, if there is one, and publishes its files.
@@ -194,11 +197,12 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 		return err
 	}
 	var c commit
-	if err = json.Unmarshal(data, &c); err == nil && !rows.AreValid(c.Columns) {
+	err = json.Unmarshal(data, &c)
+	if _, isValid := c.restoreMapping(); !isValid {
 		err = storage.ErrCorrupt
 	}
 	switch {
-	case c.Version > timestampVersion:
+	case c.Version > typedVersion:
 		return fmt.Errorf("%s has version %d: upgrade malachi to continue this export: %w",
 			key, c.Version, storage.ErrNewerFormat)
 	case err != nil || c.Version < 1 || c.Number != number || c.Cursor == "":
@@ -220,8 +224,8 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 // append commits and publishes the files that hold the records from the last cursor to this one.
 func (l *commitLog) append(ctx context.Context, cursor string, files []file, gaps []gap) error {
 	c := commit{
-		Version: cmp.Or(l.last.Version, l.spec.chooseVersion()), spec: l.spec, Number: l.last.Number + 1, Run: l.run,
-		Cursor: cursor, Gaps: gaps, Columns: l.columns,
+		Version: l.spec.chooseVersion(l.last.Version), spec: l.spec, Number: l.last.Number + 1, Run: l.run,
+		Cursor: cursor, Gaps: gaps, Columns: l.columns, Families: l.families,
 	}
 	// The files are durable before the commit, so recovery never reads their records from the
 	// topic.

@@ -49,7 +49,8 @@ type exporter struct {
 	now       func() time.Time
 	interval  time.Duration
 	maxBuffer int
-	typed     *rows.Converter // nil without --decode
+	decoding  *decoding       // nil without --decode
+	typed     *rows.Converter // likewise; set by open
 	writing   context.Context // of the writes, which outlast an interrupt; may be nil
 
 	rows      map[string][]row // by date
@@ -66,11 +67,15 @@ type exporter struct {
 func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, err error) {
 	e.rows = map[string][]row{}
 	e.flushedAt = e.now()
-	if err := e.log.resume(ctx); err != nil || e.log.last.Number > 0 {
-		if e.typed != nil {
-			e.typed.Restore(e.log.last.Columns)
-		}
-		return err == nil, err
+	e.log.last.spec = e.log.spec
+	if err := e.log.resume(ctx); err != nil {
+		return false, err
+	}
+	if e.decoding != nil {
+		e.typed = e.decoding.newConverter(&e.log.last)
+	}
+	if e.log.last.Number > 0 {
+		return true, nil
 	}
 	// The first commit fixes the start, because a rerun would resolve "latest" or "-1h"
 	// differently. A read that ends before the first record turns it into a cursor.
@@ -144,7 +149,7 @@ func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) 
 			return err, e.flush(writing, c.Cursor())
 		}
 		// A compressed page can expand far beyond the limit, so this cannot wait for its end.
-		if e.buffered >= e.maxBuffer {
+		if e.buffered >= e.maxBuffer || e.typed.Err() != nil {
 			if err := e.flush(writing, c.Cursor()); err != nil {
 				return nil, err
 			}
@@ -204,7 +209,7 @@ func (e *exporter) flush(ctx context.Context, cursor string) error {
 	}
 	write := writeRows
 	if e.typed != nil {
-		write, e.log.columns = e.writeTypedRows, e.typed.Fields()
+		write, e.log.columns, e.log.families = e.writeTypedRows, e.typed.Columns(), e.typed.Families
 	}
 	var files []file
 	for _, date := range slices.Sorted(maps.Keys(e.rows)) {

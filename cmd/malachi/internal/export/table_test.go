@@ -54,12 +54,14 @@ func newTypedExporter(
 	records []client.Record,
 ) *exporter {
 	e := newExporter(t, b, format, script{records: records})
-	e.log.spec.Decode, e.typed = true, newConverter(codec.NewDecoderWith(t.Context(), nil, find), format, t.Logf)
+	e.log.spec.Decode, e.decoding = true, &decoding{decoder: codec.NewDecoderWith(t.Context(), nil, find), say: t.Logf}
 	return e
 }
 
-// incomplete is the _error of a value that was decoded.
-const incomplete = "a part of the value fits no column: see _value"
+func newConverter(t *testing.T, all *schemas, format string, columns ...*rows.Column) *rows.Converter {
+	d := decoding{decoder: codec.NewDecoderWith(t.Context(), nil, all.find), say: t.Logf}
+	return d.newConverter(&commit{Format: format, Columns: columns})
+}
 
 func avroRecord(fields string) string {
 	return `{"type":"record","name":"R","fields":[` + fields + `]}`
@@ -132,7 +134,7 @@ None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|False|0000000100`,
 			`{"date":"2026-01-31","n":1.0,"p":{"x":2},"s":"a"}`, `{"n":2,"more":true}`)},
 		lines: []string{
 			`null,"date_2":"2026-01-31","n":1,"p":{"x":2},"s":"a"}`,
-			`"` + incomplete + `","date_2":null,"n":2,"p":null,"s":null}`,
+			`null,"date_2":null,"n":2,"p":null,"s":null}`,
 		},
 		query: `date_2::TEXT, n, p.x, s, _value`,
 		rows:  "2026-01-31|1|2.0|a|None\n" + `None|2|None|None|{"n":2,"more":true}`,
@@ -142,12 +144,13 @@ None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|False|0000000100`,
 			all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"int"},{"name":"old","type":"string"},
 				{"name":"in","type":{"type":"record","name":"I","fields":[{"name":"a","type":"int"}]}}`),
 				`{"n":1,"old":"o","in":{"a":1}}`),
-			append(all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"long"},{"name":"old","type":"bytes"}`),
-				`{"n":5000000000,"old":"cA=="}`),
+			append(all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"long"},{"name":"old","type":"string"}`),
+				`{"n":5000000000,"old":"p"}`),
 				all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"double"},{"name":"N","type":"int"},
 					{"name":"in","type":{"type":"record","name":"I","fields":[{"name":"b","type":"int"}]}}`),
 					`{"n":0.5,"N":3,"in":{"b":2}}`)...),
-			append(all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"boolean"}`), `{"n":true}`),
+			append(all.encode(t, schema.Avro, `{"type":"record","name":"Other","fields":[{"name":"n","type":"boolean"}]}`,
+				`{"n":true}`),
 				all.encode(t, schema.Avro, `"string"`, `"s"`)...),
 		},
 		lines: []string{
@@ -188,7 +191,8 @@ func listExactCases(t *testing.T, all *schemas) []typedCase {
 				`{"p":{"value":"+w==","scale":2}}`, `{"p":{"value":"AQ==","scale":19}}`),
 		},
 		lines: []string{
-			`null,"a":9.50}`, `null,"a":null,"p":-0.050000000000000000}`, `"` + incomplete + `","a":null,"p":null}`,
+			`null,"a":9.50}`, `null,"a":null,"p":-0.050000000000000000}`,
+			`"the field \"p\" does not fit its column: see _value","a":null,"p":null}`,
 		},
 		query: `a + 1, p`,
 		rows:  "10.50|None\nNone|-0.050000000000000000\nNone|None",
@@ -199,8 +203,7 @@ var connectDecimal = avroRecord(`{"name":"a","type":{"type":"bytes","logicalType
 
 func TestResumedExportKeepsItsTextColumnOfDecimals(t *testing.T) {
 	var all schemas
-	table := rows.NewConverter(codec.NewDecoderWith(t.Context(), nil, all.find), rows.Parquet)
-	table.Restore([]*rows.Column{{Name: "a", Field: "a", Kind: shape.String}})
+	table := newConverter(t, &all, "parquet", &rows.Column{Name: "a", Field: "a", Kind: shape.String})
 	cells, _ := table.Convert(&all.encode(t, schema.Avro, connectDecimal, `{"a":9.5}`)[0], 0)
 	if fields := cells[len(rows.Parquet.ListRecordColumns()):]; len(fields) != 1 || fields[0] != "9.50" {
 		t.Errorf("got %v", fields)
@@ -216,7 +219,7 @@ func TestRoundedValueIsKeptWithoutAnError(t *testing.T) {
 		`{"at":"2026-01-31T12:00:00.000000001Z"}`:             "parquet",
 	} {
 		for _, format := range []string{"parquet", "jsonl"} {
-			table := newConverter(codec.NewDecoderWith(t.Context(), nil, all.find), format, t.Logf)
+			table := newConverter(t, &all, format)
 			cells, _ := table.Convert(&all.encode(t, schema.JSON, source, value)[0], 0)
 			kept, problem := cells[2], cells[len(rows.Parquet.ListRecordColumns())-1]
 			if (kept == value) != strings.Contains(roundedIn, format) || problem != nil {
@@ -239,7 +242,7 @@ func TestExportPassesNoRecordDuringARegistryOutage(t *testing.T) {
 			})
 			(&options{follow: follow}).configureDecoder(decoder, t.Logf)
 			e := newTypedExporter(t, bucket, "jsonl", nil, all.encode(t, schema.Avro, `"int"`, `7`))
-			e.typed = newConverter(decoder, "jsonl", t.Logf)
+			e.decoding.decoder = decoder
 			err := runExport(t.Context(), e)
 			rows := bytes.Join(readFiles(t, bucket), nil)
 			hasWaited := err == nil && bytes.Contains(rows, []byte(`"value":7`))
@@ -307,7 +310,8 @@ func TestColumnsOfAHugeSchemaAreBounded(t *testing.T) {
 	check(t, runExport(t.Context(), e))
 	stored, err := json.Marshal(e.log.last.Columns)
 	check(t, err)
-	if n := bytes.Count(stored, []byte(`"kind"`)); n > 2000 || !rows.AreValid(e.log.last.Columns) {
+	_, isValid := e.log.last.restoreMapping()
+	if n := bytes.Count(stored, []byte(`"kind"`)); n > 2000 || !isValid {
 		t.Errorf("%d columns, or invalid ones", n)
 	}
 }

@@ -8,25 +8,52 @@ import (
 	"github.com/malachilog/malachi/internal/schema"
 )
 
-// newConverter returns the converter of an export with --decode.
-func newConverter(decoder *codec.Decoder, format string, say func(format string, args ...any)) *rows.Converter {
-	c, hasWarned := rows.NewConverter(decoder, rows.Parquet), false
-	if format == "jsonl" {
-		c = rows.NewConverter(decoder, rows.JSONLines)
+// decoding holds what an export with --decode needs to make its converter.
+type decoding struct {
+	decoder *codec.Decoder
+	say     func(format string, args ...any)
+	// misfits counts the values that do not fit their columns.
+	misfits int
+}
+
+// restoreMapping returns the columns of a commit, or false if they are damaged.
+func (c *commit) restoreMapping() (_ *rows.Mapping, ok bool) {
+	if c.Format == "jsonl" {
+		return rows.RestoreMapping(rows.JSONLines, c.Columns, c.Families)
 	}
+	return rows.RestoreMapping(rows.Parquet, c.Columns, c.Families)
+}
+
+// newConverter returns a converter that continues with the columns of the last commit.
+func (d *decoding) newConverter(last *commit) *rows.Converter {
+	mapping, _ := last.restoreMapping() // loadCommit has checked it
+	c, hasWarned := rows.NewConverter(mapping, d.decoder, last.Topic, d.say), false
 	c.OnChange = func(id schema.ID, hadColumns bool) {
-		if hadColumns && !hasWarned {
+		if hadColumns && !hasWarned && c.Err() == nil {
 			hasWarned = true
-			say("schema %d changes the columns: match those of the files by name, as with DuckDB's union_by_name", id)
+			d.say("schema %d changes the columns: match those of the files by name, as with DuckDB's union_by_name", id)
 		}
+	}
+	warn := rows.NewMisfitWarner(d.say)
+	c.OnMisfit = func(field string) {
+		d.misfits++
+		warn(field)
 	}
 	return c
 }
 
 // writeTypedRows encodes a file with all columns so far.
-func (e *exporter) writeTypedRows(w io.Writer, last *commit, all []row) error {
-	if last.Format == "jsonl" {
-		return writeCellsAsJSON(w, e.typed.Layout(), all)
+func (e *exporter) writeTypedRows(w io.Writer, last *commit, file []row) error {
+	layout := e.typed.Layout()
+	if last.Format != "jsonl" {
+		return writeCellsAsParquet(w, layout, file)
 	}
-	return writeCellsAsParquet(w, e.typed.Layout(), all)
+	var line []byte
+	for _, r := range file {
+		line = append(layout.AppendJSON(line[:0], r.cells), '\n')
+		if _, err := w.Write(line); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -1,28 +1,31 @@
 package rows
 
+// A cell is the value of a column in one row: nil, bool, int64, uint64, float64, string, []byte,
+// time.Time, Decimal or []any. A record has its cells by column, and lacks those that were added
+// later. A map has its keys and values alternately.
+
 import (
 	"bytes"
-	"encoding/base64"
-	"encoding/json"
 	"encoding/json/jsontext"
 	"math"
 	"math/big"
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
-
-// A cell is the value of a column in one row: nil, bool, int64, uint64, float64, string, []byte,
-// time.Time, Decimal or []any. A record has its cells by column, and lacks those that were added
-// later. A map has its keys and values alternately.
 
 // Decimal is a number with exactly the digits after the point that its column has.
 type Decimal struct {
 	Text     string
 	Unscaled *big.Int
+}
+
+// NewDecimal returns unscaled divided by ten to the power of scale.
+func NewDecimal(unscaled *big.Int, scale int) Decimal {
+	divisor := new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(scale)), nil)
+	return Decimal{new(big.Rat).SetFrac(unscaled, divisor).FloatString(scale), unscaled}
 }
 
 const (
@@ -40,15 +43,16 @@ var timeLayouts = map[shape.Kind]string{
 	shape.LocalTimestamp: "2006-01-02T15:04:05.999999999",
 }
 
-// FormatTime returns a cell of a date or time column as RFC 3339 has it.
-func FormatTime(kind shape.Kind, cell time.Time) string { return cell.Format(timeLayouts[kind]) }
-
 // cellReader turns the JSON of one value into cells. The JSON is valid, so it has no syntax errors.
 type cellReader struct {
 	in   *jsontext.Decoder
 	size int // of the cells, in memory or as JSON Lines
-	// isIncomplete means that a part of the value has no column, or does not fit its column.
-	isIncomplete bool
+	// hasMisfit means that a declared field has no column, or does not fit it. misfit is the path of
+	// the first such field.
+	hasMisfit bool
+	misfit    string
+	// hasUndeclared means that the value has a member that its schema does not declare.
+	hasUndeclared bool
 	// isRounded means that a cell has fewer digits than its value.
 	isRounded  bool
 	keepsNanos bool // of times, in this file format
@@ -60,37 +64,51 @@ func newJSONDecoder(text []byte) *jsontext.Decoder {
 	return jsontext.NewDecoder(bytes.NewBuffer(text), jsontext.AllowDuplicateNames(true))
 }
 
-// read consumes one value. b may be nil.
+func (r *cellReader) noteMisfit(path string) {
+	if !r.hasMisfit {
+		r.hasMisfit, r.misfit = true, path
+	}
+}
+
+// read consumes one value.
 func (r *cellReader) read(b *binding) any {
-	switch next := r.in.PeekKind(); {
+	switch next, to := r.in.PeekKind(), b.column.Kind; {
 	case next == 'n':
 		_ = r.in.SkipValue()
 		return nil
-	case b == nil || r.size > maxValueBytes:
-	case b.kind == shape.Record && next == '{':
-		return r.readRecord(b)
-	case b.kind == shape.List && next == '[', b.kind == shape.Map && next == '{':
-		return r.readItems(b)
-	case b.kind == shape.Decimal && next == '{':
-		text, _ := r.in.ReadValue()
-		cell := parseScalar(b, formatDecimalMessage(text, b.column.Scale), '0')
-		r.size, r.isIncomplete = r.size+2*DecimalDigits, r.isIncomplete || cell == nil
-		return cell
-	case b.kind == shape.JSON:
+	case r.size > maxValueBytes:
+	case to == shape.JSON:
 		text, _ := r.in.ReadValue()
 		r.size += 2 * len(text)
 		return string(text)
+	case to == shape.List && b.kind != shape.List:
+		return []any{r.read(b.items)}
+	case to == shape.Record && next == '{':
+		return r.readRecord(b)
+	case to == shape.List && next == '[', to == shape.Map && next == '{':
+		return r.readItems(b)
+	case b.kind == shape.Decimal && next == '{':
+		text, _ := r.in.ReadValue()
+		r.size += 2 * DecimalDigits
+		return r.parse(b, formatDecimalMessage(text, b.column.Scale), '0')
 	case next != '{' && next != '[':
 		token, _ := r.in.ReadToken()
 		text := token.String()
-		cell := parseScalar(b, text, next)
-		r.isRounded = r.isRounded || r.rounds(cell, text)
-		r.size, r.isIncomplete = r.size+len(text), r.isIncomplete || cell == nil
-		return cell
+		r.size += len(text)
+		return r.parse(b, text, next)
 	}
-	r.isIncomplete = true
+	r.noteMisfit(b.path)
 	_ = r.in.SkipValue()
 	return nil
+}
+
+func (r *cellReader) parse(b *binding, text string, kind jsontext.Kind) any {
+	cell := parseScalar(b, text, kind)
+	if cell == nil {
+		r.noteMisfit(b.path)
+	}
+	r.isRounded = r.isRounded || (kind != 't' && kind != 'f' && r.rounds(cell, text))
+	return cell
 }
 
 // rounds reports whether the file will lack digits of the text from which a cell was parsed.
@@ -112,29 +130,6 @@ func trimToDigits(number string) string {
 	return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
 }
 
-// formatDecimalMessage returns a confluent.type.Decimal with scale digits after the point, or "" if
-// that would lose something.
-func formatDecimalMessage(text []byte, scale int) string {
-	var m struct {
-		Value            []byte
-		Precision, Scale int64
-	}
-	in := json.NewDecoder(bytes.NewReader(text))
-	in.DisallowUnknownFields()
-	if in.Decode(&m) != nil || len(m.Value) > 2*DecimalBytes || max(m.Scale, -m.Scale) > 2*DecimalDigits {
-		return ""
-	}
-	unscaled := new(big.Int).SetBytes(m.Value)
-	if len(m.Value) > 0 && m.Value[0] >= 0x80 { // two's complement
-		unscaled.Sub(unscaled, new(big.Int).Lsh(big.NewInt(1), uint(8*len(m.Value))))
-	}
-	number, _ := new(big.Rat).SetString(unscaled.String() + "e" + strconv.FormatInt(-m.Scale, 10))
-	if digits, _ := number.FloatPrec(); digits > scale {
-		return ""
-	}
-	return number.FloatString(scale)
-}
-
 func (r *cellReader) hasMore() bool {
 	next := r.in.PeekKind()
 	return next != '}' && next != ']' && next != 0
@@ -146,14 +141,23 @@ func (r *cellReader) readRecord(b *binding) []any {
 		r.size += cellOverhead + len(c.Name)
 	}
 	for _, field := range b.defaults {
-		cells[field.index] = field.absent
+		cells[field.index], r.size = field.absent, r.size+field.absentBytes
 	}
 	for _, _ = r.in.ReadToken(); r.hasMore(); {
-		name, _ := r.in.ReadToken()
-		field := b.fields[name.String()]
-		if cell := r.read(field); field != nil {
-			cells[field.index] = cell
+		token, _ := r.in.ReadToken()
+		name := token.String()
+		field, isDeclared := b.fields[name]
+		switch {
+		case field != nil:
+			cells[field.index] = r.read(field)
+			continue
+		case r.in.PeekKind() == 'n':
+		case isDeclared:
+			r.noteMisfit(joinPath(b.path, name))
+		default:
+			r.hasUndeclared = true
 		}
+		_ = r.in.SkipValue()
 	}
 	_, _ = r.in.ReadToken()
 	return cells
@@ -181,61 +185,4 @@ func (r *cellReader) readItems(b *binding) []any {
 	}
 	_, _ = r.in.ReadToken()
 	return cells
-}
-
-// parseScalar returns nil if the column cannot hold the value. text has no quotes.
-func parseScalar(b *binding, text string, kind jsontext.Kind) any {
-	switch to := b.column.Kind; {
-	case to == shape.Boolean && (kind == 't' || kind == 'f'):
-		return kind == 't'
-	case kind == 't' || kind == 'f':
-	case to == shape.String || to == shape.Bytes:
-		return parseText(b, text)
-	case to == shape.Integer || to == shape.Unsigned || to == shape.Double:
-		return parseNumber(to, text)
-	case to == shape.Decimal:
-		whole, fraction, _ := strings.Cut(text, ".")
-		unscaled, ok := new(big.Int).SetString(whole+fraction, 10)
-		if ok && len(fraction) == b.column.Scale && len(strings.TrimLeft(whole+fraction, "-0")) <= DecimalDigits {
-			return Decimal{text, unscaled}
-		}
-	case timeLayouts[to] != "":
-		if at, err := time.Parse(timeLayouts[to], text); err == nil {
-			return at.UTC()
-		}
-	}
-	return nil
-}
-
-func parseText(b *binding, text string) any {
-	if b.kind == shape.Bytes {
-		data, err := base64.StdEncoding.DecodeString(text)
-		text = string(data)
-		if err != nil || (b.column.Kind == shape.String && !utf8.Valid(data)) {
-			return nil
-		}
-	}
-	if b.column.Kind == shape.Bytes {
-		return []byte(text)
-	}
-	return text
-}
-
-func parseNumber(to shape.Kind, text string) any {
-	if n, err := strconv.ParseInt(text, 10, 64); err == nil && to == shape.Integer {
-		return n
-	}
-	if n, err := strconv.ParseUint(text, 10, 64); err == nil && to == shape.Unsigned {
-		return n
-	}
-	const exact = 1 << 53
-	switch f, err := strconv.ParseFloat(text, 64); {
-	case err != nil:
-	case to == shape.Integer && f == math.Trunc(f) && math.Abs(f) < exact: // such as 1.0
-		return int64(f)
-	case to != shape.Double:
-	case math.Abs(f) < exact || strings.Trim(text, "-0123456789") != "" || strconv.FormatFloat(f, 'f', -1, 64) == text:
-		return f // it is not an integer that was rounded
-	}
-	return nil
 }

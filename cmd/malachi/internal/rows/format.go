@@ -1,13 +1,6 @@
 package rows
 
-import (
-	"strings"
-	"unicode"
-	"unicode/utf16"
-	"unicode/utf8"
-
-	"github.com/malachilog/malachi/internal/schema/shape"
-)
+import "github.com/malachilog/malachi/internal/schema/shape"
 
 // Format is what holds the rows.
 type Format int
@@ -28,8 +21,20 @@ const (
 	SequenceColumn   = "_sequence"
 	// PartitionColumn is that of a table. Iceberg reserves the name that exports have.
 	PartitionColumn = "_kafka_partition"
+	// SchemaIDColumn and ErrorColumn say how a value was decoded.
+	SchemaIDColumn = "_schema_id"
+	ErrorColumn    = "_error"
 	// DayField is the name of a table's partitions.
 	DayField = "append_date"
+)
+
+// The positions of some cells of a row. Those of the fields start at fieldCells.
+const (
+	valueCell      = 2
+	valueBytesCell = 3
+	schemaIDCell   = 11
+	errorCell      = 12
+	fieldCells     = 13
 )
 
 // ListRecordColumns returns the columns that precede those of the fields. Converter.Convert has
@@ -51,34 +56,22 @@ func (f Format) ListRecordColumns() []*Column {
 		{Name: TimeColumn, Kind: shape.Timestamp}, {Name: AppendTimeColumn, Kind: shape.Timestamp},
 		{Name: "_id", Kind: shape.String}, {Name: SequenceColumn, Kind: shape.Integer},
 		{Name: partition, Kind: shape.Integer}, {Name: "_tombstone", Kind: shape.Boolean},
-		{Name: "_schema_id", Kind: shape.Integer}, {Name: "_error", Kind: shape.String},
+		{Name: SchemaIDColumn, Kind: shape.Integer}, {Name: ErrorColumn, Kind: shape.String},
 	}
 }
 
-// listReservedNames returns the names of the format's partitions and metadata columns.
+// listReservedNames returns the names of the record's own columns, and of the format's partitions
+// and metadata columns.
 func (f Format) listReservedNames() []string {
-	if f != Iceberg {
-		return []string{"date"}
-	}
-	return []string{
-		DayField, "_file", "_pos", "_deleted", "_spec_id", "_partition", "_row_id", "_last_updated_sequence_number",
-		"_change_type", "_change_ordinal", "_commit_snapshot_id",
-	}
-}
-
-// adaptName returns a name that the format keeps as it is. Iceberg takes a dot for nesting, and
-// escapes other characters in its files, so different names could collide there.
-func (f Format) adaptName(name string) string {
-	if f != Iceberg {
-		return name
-	}
-	if first, _ := utf8.DecodeRuneInString(name); unicode.IsDigit(first) {
-		name = "_" + name
-	}
-	return strings.Map(func(r rune) rune {
-		if (unicode.IsLetter(r) || unicode.IsDigit(r)) && utf16.RuneLen(r) == 1 {
-			return r
+	names := []string{"date"}
+	if f == Iceberg {
+		names = []string{
+			DayField, "_file", "_pos", "_deleted", "_spec_id", "_partition", "_row_id", "_last_updated_sequence_number",
+			"_change_type", "_change_ordinal", "_commit_snapshot_id",
 		}
-		return '_'
-	}, name)
+	}
+	for _, c := range f.ListRecordColumns() {
+		names = append(names, c.Name)
+	}
+	return names
 }

@@ -1,10 +1,16 @@
-// Package rows turns records into rows with typed columns, for exports and for Iceberg tables. The
-// columns grow with the schemas that the records name.
+// Package rows turns records into rows with typed columns, for exports and for Iceberg tables.
+//
+// A value that the broker accepts under a schema reaches that field's column, and a field has one
+// column through all versions of its schema (INV-I4). A Mapping has the columns, and a Converter
+// changes them as it meets new schemas. If earlier rows must follow a change, a table rewrites them
+// with a Filler, and an export stops. The package starts no goroutines.
 package rows
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json/jsontext"
+	"fmt"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -24,21 +30,26 @@ const (
 const (
 	// maxSchemas bounds the bindings that a Converter remembers.
 	maxSchemas = 256
-	// valueField holds a value that is not a record.
-	valueField = "value"
-	// incomplete is the _error of a value that was decoded.
-	incomplete = "a part of the value fits no column: see _value"
+	// MisfitError ends the `_error` of a value that was decoded, but does not fit the columns.
+	MisfitError = "does not fit its column: see _value"
 )
 
 // Converter makes the rows of one export or table. It is not safe for concurrent use.
 type Converter struct {
-	// OnChange, if not nil, is called when a schema has added or widened columns.
+	*Mapping
+	// OnChange, if not nil, is called when a schema has changed the columns.
 	OnChange func(id schema.ID, hadColumns bool)
+	// OnMisfit, if not nil, is called for each value that does not fit the columns. field is the
+	// path of the first field that does not, or "" for the whole value.
+	OnMisfit func(field string)
 
 	decoder *codec.Decoder
-	format  Format
-	root    Column
-	bound   map[variant]*binding
+	subject string
+	say     func(format string, args ...any)
+	bound   map[variant]*boundType
+	// hasChanged is set while a schema is bound.
+	hasChanged bool
+	err        error
 }
 
 // variant names a type of value.
@@ -47,29 +58,28 @@ type variant struct {
 	message string
 }
 
-// NewConverter returns a converter without any columns of fields.
-func NewConverter(decoder *codec.Decoder, format Format) *Converter {
-	return &Converter{decoder: decoder, format: format, root: Column{Kind: shape.Record}, bound: map[variant]*binding{}}
+// boundType is what the values of a variant need. Each part can be nil.
+type boundType struct {
+	*binding
+	family *Family
+	// filler adds the cells of the fields that later versions have added.
+	filler *versionFiller
 }
 
-// Restore continues with an earlier result of Fields, and takes ownership of it.
-func (c *Converter) Restore(fields []*Column) { c.root.Fields = fields }
-
-// Fields returns the columns of the values' fields so far. Convert can change them.
-func (c *Converter) Fields() []*Column { return c.root.Fields }
-
-// Layout returns the record that describes the cells of a row. Convert can change its columns.
-func (c *Converter) Layout() *Column {
-	return &Column{Kind: shape.Record, Fields: append(c.format.ListRecordColumns(), c.root.Fields...)}
+// NewConverter returns a converter that changes a mapping, and announces each change with say.
+func NewConverter(m *Mapping, decoder *codec.Decoder, topic string, say func(format string, args ...any)) *Converter {
+	return &Converter{
+		Mapping: m, decoder: decoder, subject: topic + "-value", say: say, bound: map[variant]*boundType{},
+	}
 }
 
 // Err returns why rows may lack their fields, or be missing, through no fault of their records.
-// Nothing must be committed then. c may be nil.
+// Nothing must be committed then. c may be nil. Errors: ErrFilesOutdated, and those of the decoder.
 func (c *Converter) Err() error {
 	if c == nil {
 		return nil
 	}
-	return c.decoder.Err()
+	return cmp.Or(c.decoder.Err(), c.err)
 }
 
 // Convert returns the cells of a record, which share no memory with it, and their size.
@@ -101,11 +111,14 @@ func (c *Converter) Convert(record *client.Record, sequence int64) (cells []any,
 		r := cellReader{keepsNanos: c.format == JSONLines, storesNulls: c.format == Iceberg}
 		fields = c.readFields(&r, record, decoded.Value)
 		size = r.size
-		if r.isIncomplete || r.isRounded {
+		if r.hasMisfit || r.hasUndeclared || r.isRounded {
 			value[0], size = string(decoded.Value), size+len(decoded.Value)
 		}
-		if r.isIncomplete {
-			problems = append(problems, incomplete)
+		if r.hasMisfit {
+			problems = append(problems, describeField(r.misfit)+" "+MisfitError)
+			if c.OnMisfit != nil {
+				c.OnMisfit(r.misfit)
+			}
 		}
 	case uses.Value != nil: // INV-Y5
 		value[1], problems = bytes.Clone(record.Value), append(problems, uses.Value.Error)
@@ -122,7 +135,7 @@ func (c *Converter) Convert(record *client.Record, sequence int64) (cells []any,
 		problem, size = text, size+len(text)
 	}
 	headers, headerBytes := convertHeaders(record)
-	own := [...]any{
+	own := [fieldCells]any{
 		key[0], key[1], value[0], value[1], headers, record.Time.UTC(), record.AppendTime.UTC(), record.ID, sequence,
 		partition, record.Tombstone, schemaID, problem,
 	}
@@ -159,58 +172,91 @@ func formatKey(json []byte) string {
 	return string(json)
 }
 
+func describeField(path string) string {
+	if path == "" {
+		return "the value"
+	}
+	return fmt.Sprintf("the field %.300q", path)
+}
+
+// NewMisfitWarner returns a function for OnMisfit that warns once of each field.
+func NewMisfitWarner(say func(format string, args ...any)) func(field string) {
+	const maxWarnings = 100
+	hasWarned := map[string]bool{}
+	return func(field string) {
+		if !hasWarned[field] && len(hasWarned) < maxWarnings {
+			hasWarned[field] = true
+			say("warning: in some records, %s does not fit its column: their rows have _error, and the value in _value",
+				describeField(field))
+		}
+	}
+}
+
 // readFields returns the cells of a decoded value. r then says whether they hold all of it.
 func (c *Converter) readFields(r *cellReader, record *client.Record, json []byte) (cells []any) {
 	payload, s, err := c.decoder.ResolveValue(record)
 	if f, ok := s.Schema.(shape.Flattener); ok && err == nil {
 		json, err = f.Flatten(payload, json)
 	}
-	if err != nil {
-		r.isIncomplete = true
+	t := &boundType{}
+	if describer, ok := s.Schema.(shape.Describer); ok && err == nil {
+		t = c.bind(s, describer.NameMessage(payload))
+	}
+	b := t.binding
+	if b == nil {
+		r.noteMisfit("")
 		return nil
 	}
-	b := c.bind(&s, payload)
-	if b != nil && b.column != &c.root {
-		json = slices.Concat([]byte(`{"`+valueField+`":`), json, []byte("}"))
+	if b.column != &c.root {
+		json = wrapValue(json)
 		b = &binding{column: &c.root, kind: shape.Record, fields: map[string]*binding{valueField: b}}
 	}
 	r.in = newJSONDecoder(json)
 	cells, _ = r.read(b).([]any)
 	if r.size > maxValueBytes {
-		r.size, r.isIncomplete = 0, true
+		r.size, r.hasMisfit, r.misfit = 0, true, ""
 		return nil
+	}
+	if r.hasUndeclared && t.family != nil && t.family.Type == schema.JSON {
+		t.family.HasUndeclared = true
+	} else {
+		json = nil
+	}
+	if t.filler != nil && cells != nil {
+		cells = t.filler.fillFields(cells, json)
+		r.size += t.filler.addedBytes
 	}
 	return cells
 }
 
-// bind returns the binding of a value that was decoded: that of the root if it is a record, and
-// otherwise that of valueField. It returns nil if there are too many columns.
-func (c *Converter) bind(s *schema.Compiled, payload []byte) *binding {
-	describer, ok := s.Schema.(shape.Describer)
-	if !ok {
-		return nil
+// wrapValue returns the record for a value that is not one.
+func wrapValue(json []byte) []byte {
+	return slices.Concat([]byte(`{"`+valueField+`":`), json, []byte("}"))
+}
+
+// bind makes the columns for a type of value, unless it has done so before.
+func (c *Converter) bind(s schema.Compiled, message string) *boundType {
+	name := variant{s.ID, message}
+	if t := c.bound[name]; t != nil {
+		return t
 	}
-	name := variant{s.ID, describer.NameMessage(payload)}
-	if bound, known := c.bound[name]; known {
-		return bound
+	hadColumns, t := len(c.root.Fields) > 0, &boundType{}
+	versions := c.countEntries()
+	var family int
+	if t.binding, family = c.bindVersion(s, message); family >= 0 {
+		t.family = c.Families[family]
+		if s.ID != t.family.Schemas[len(t.family.Schemas)-1] {
+			t.filler = c.newVersionFiller(family, s.ID)
+		}
 	}
-	b := binder{format: c.format, free: maxColumns + 1 - c.root.count()}
-	hadColumns := len(c.root.Fields) > 0
-	declared := describer.Describe(name.message)
-	var bound *binding
-	if shape.Merge(declared.ListAlternatives()).Kind == shape.Record {
-		bound = b.bind(&c.root, declared)
-	}
-	if bound == nil {
-		b.depth = 1
-		bound = b.bindField(&c.root, shape.Field{Name: valueField, Type: declared})
-	}
-	if b.changed && c.OnChange != nil {
-		c.OnChange(s.ID, hadColumns)
-	}
-	if len(c.bound) == maxSchemas {
+	// The other bindings can have columns that were replaced, or lack the fields that were added.
+	if len(c.bound) == maxSchemas || c.hasChanged || c.countEntries() != versions {
 		clear(c.bound)
 	}
-	c.bound[name] = bound
-	return bound
+	c.bound[name] = t
+	if c.hasChanged && c.OnChange != nil {
+		c.OnChange(s.ID, hadColumns)
+	}
+	c.hasChanged = false
+	return t
 }

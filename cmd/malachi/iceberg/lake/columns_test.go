@@ -1,0 +1,386 @@
+package lake_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/apache/iceberg-go"
+	"github.com/apache/iceberg-go/table"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/writer"
+	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+// subject is a topic whose schemas are the versions of its subject.
+type subject struct{ *topic }
+
+func (s subject) NewDecoder(ctx context.Context, report *codec.Report) *codec.Decoder {
+	d := s.topic.NewDecoder(ctx, report)
+	d.FindVersion = func(_ string, version int32) (schema.ID, int32) {
+		if version == 0 {
+			version = int32(len(s.schemas))
+		}
+		return schema.ID(version), version
+	}
+	return d
+}
+
+func (w *world) subjectDeps() writer.Deps {
+	deps := w.deps(w.catalog())
+	deps.Source = subject{&w.topic}
+	return deps
+}
+
+func (w *world) syncSubject() *writer.Writer {
+	w.t.Helper()
+	run := writer.New(writer.Config{Topics: flags.ParsePatterns(topicName), Interval: time.Minute}, w.subjectDeps())
+	check(w.t, run.Run(w.t.Context()))
+	return run
+}
+
+// describeFields returns the names and types of the columns of the values' fields.
+func (w *world) describeFields() string {
+	var all []string
+	for _, f := range w.engine().Schema().Fields()[13:] {
+		all = append(all, f.Name+" "+f.Type.Type())
+	}
+	return strings.Join(all, ", ")
+}
+
+func (w *world) wantFields(want, rows string) {
+	w.t.Helper()
+	if got := w.describeFields(); got != want {
+		w.t.Fatalf("the columns are %s\nwant            %s", got, want)
+	}
+	var names []string
+	for field := range strings.SplitSeq(want, ", ") {
+		names = append(names, strings.Fields(field)[0])
+	}
+	w.wantRows(rows, names...)
+}
+
+func proto(messages string) string { return `syntax = "proto3"; ` + messages }
+
+func nestedRecord(name, fields string) string {
+	return `{"type":"record","name":"` + name + `","fields":[` + fields + `]}`
+}
+
+// evolution has the versions of a subject, each with its schema and then its values.
+type evolution struct {
+	name         string
+	format       schema.Type
+	versions     [][]string
+	fields, rows string
+}
+
+var evolutions = []evolution{{
+	"wider number", schema.Avro,
+	[][]string{
+		{avroRecord(`{"name":"price","type":"int"},{"name":"z","type":"int"}`), `{"price":10,"z":0}`},
+		{avroRecord(`{"name":"price","type":"double"},{"name":"z","type":"int"}`), `{"price":12.5,"z":0}`},
+	},
+	"price double, z long", "10 0; 12.5 0",
+}, {
+	"renames through a version without records", schema.Avro,
+	[][]string{
+		{avroRecord(`{"name":"name","type":"string"}`), `{"name":"ann"}`},
+		{avroRecord(`{"name":"buyer","type":"string","aliases":["name"]}`)},
+		{
+			avroRecord(`{"name":"customer","type":"string","aliases":["buyer"]},{"name":"name","type":"int","default":7}`),
+			`{"customer":"bob","name":1}`,
+		},
+	},
+	"customer string, name long", "ann 7; bob 1",
+}, {
+	"changes in a list of records", schema.Avro,
+	[][]string{{
+		avroRecord(`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord("I", `{"name":"n","type":"int"}`) + `]}}`),
+		`{"l":[{"n":1},null]}`,
+	}, {
+		avroRecord(`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord("I",
+			`{"name":"m","type":"double","aliases":["n"]},{"name":"c","type":"string","default":"EUR"}`) + `]}}`),
+		`{"l":[{"m":0.5,"c":"USD"}]}`,
+	}},
+	"l list", `[{"c":"EUR","m":1},null]; [{"c":"USD","m":0.5}]`,
+}, {
+	"logical types, bytes and unions", schema.Avro,
+	[][]string{{
+		avroRecord(`{"name":"at","type":"long"},{"name":"s","type":"string"},{"name":"u","type":"string"}`),
+		`{"at":1000,"s":"a","u":"x"}`,
+	}, {
+		avroRecord(`{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},{"name":"s","type":"bytes"},` +
+			`{"name":"u","type":["string","int"]}`),
+		`{"at":2000,"s":"/w==","u":3}`,
+	}},
+	"at timestamptz, s binary, u string", `1970-01-01T00:00:01Z YQ== "x"; 1970-01-01T00:00:02Z /w== 3`,
+}, {
+	"a default for one record of a union", schema.Avro,
+	[][]string{
+		{nestedRecord("In", `{"name":"n","type":"int"}`), `{"n":1}`},
+		{`[` + nestedRecord("In", `{"name":"n","type":"int"}`) + `,` + nestedRecord("Out", `{"name":"o","type":"int"}`) + `]`, `{"o":2}`},
+		{`[` + nestedRecord("In", `{"name":"n","type":"int"}`) + `,` +
+			nestedRecord("Out", `{"name":"o","type":"int"},{"name":"c","type":"int","default":5}`) + `]`, `{"o":3,"c":4}`},
+	},
+	"", "",
+}, {
+	"swapped names and a zero value", schema.Protobuf,
+	[][]string{
+		{proto(`message M { string a = 1; string b = 2; }`), `{"a":"one","b":"two"}`},
+		{proto(`message M { string b = 1; string a = 2; bool paid = 3; }`), `{"b":"1","a":"2","paid":true}`},
+	},
+	"b string, a string, paid boolean", "one two false; 1 2 true",
+}, {
+	"an empty message, a list and a sign", schema.Protobuf,
+	[][]string{
+		{proto(`message M { message P {} P ping = 1; string tag = 2; int32 n = 3; }`), `{"ping":{},"tag":"a","n":-1}`, `{}`},
+		{
+			proto(`message M { message P { int32 n = 1; } P ping = 1; repeated string tag = 2; uint64 n = 3; }`),
+			`{"ping":{"n":1},"tag":["b","c"],"n":"18446744073709551615"}`,
+		},
+	},
+	"ping struct, tag list, n decimal(38, 0)", `{"n":0} ["a"] -1; (null) [] 0; {"n":1} ["b","c"] 18446744073709551615`,
+}, {
+	"a number that another field gets", schema.Protobuf,
+	[][]string{
+		{proto(`message M { optional int32 old = 1; }`), `{"old":1}`},
+		{proto(`message M { optional int32 n = 2; }`)},
+		{proto(`message M { optional int32 young = 1; optional int32 n = 2; }`), `{"young":2}`},
+	},
+	"", "",
+}, {
+	"a member that is declared later", schema.JSON,
+	[][]string{
+		{`{"properties":{"n":{"type":"integer"}}}`, `{"n":1,"channel":"web"}`, `{"n":2}`},
+		{`{"properties":{"n":{"type":"number"},"channel":{"type":"string","default":"shop"}}}`, `{"n":0.5}`},
+	},
+	"", "",
+}}
+
+// The results of these evolutions have columns in an order that depends on that of the records.
+var unorderedResults = map[string][]string{
+	"a default for one record of a union": {"1 (null) In; (null) 5 Out; (null) 4 Out", "n", "c", "_type"},
+	"a number that another field gets":    {"1 (null); (null) 2", "old", "young"},
+	"a member that is declared later":     {"1 web; 2 shop; 0.5 shop", "n", "channel"},
+}
+
+func (e *evolution) register(w *world) (values [][][]byte) {
+	for _, version := range e.versions {
+		values = append(values, w.encode(w.t, e.format, version[0], version[1:]...))
+	}
+	return values
+}
+
+func (w *world) writeEncoded(values [][]byte) {
+	for _, value := range values {
+		w.add(client.Record{Value: value})
+	}
+}
+
+func (e *evolution) findResult() (rows, columns []string) {
+	if result := unorderedResults[e.name]; result != nil {
+		return strings.Split(result[0], "; "), result[1:]
+	}
+	for field := range strings.SplitSeq(strings.ReplaceAll(e.fields, "38, ", ""), ", ") {
+		columns = append(columns, strings.Fields(field)[0])
+	}
+	return strings.Split(e.rows, "; "), columns
+}
+
+func TestFieldHasOneColumnThroughCompatibleChanges(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	for _, e := range evolutions {
+		for _, order := range []string{"in order", "in one commit", "newest first"} {
+			t.Run(e.name+" "+order, func(t *testing.T) {
+				simulate(t, func(t *testing.T, w *world) {
+					versions := e.register(w)
+					if order == "newest first" {
+						slices.Reverse(versions)
+					}
+					for _, values := range versions {
+						w.writeEncoded(values)
+						if order != "in one commit" {
+							w.syncSubject()
+						}
+					}
+					for _, values := range versions { // older producers continue
+						w.writeEncoded(values)
+					}
+					w.add(client.Record{Tombstone: true})
+					w.syncSubject()
+					rows, columns := e.findResult()
+					want := slices.Concat(rows, rows, []string{strings.TrimSpace(strings.Repeat("(null) ", len(columns)))})
+					got, err := w.readRows(columns...)
+					if slices.Sort(got); err != nil || !slices.Equal(got, slices.Sorted(slices.Values(want))) {
+						t.Errorf("got %q (%v), want %q", got, err, want)
+					}
+					if fields := w.describeFields(); e.fields != "" && order != "newest first" && fields != e.fields {
+						t.Errorf("the columns are %s, want %s", fields, e.fields)
+					}
+					w.wantRows(strings.Repeat("(null); ", len(want)-1)+"(null)", "_error")
+				})
+			})
+		}
+	}
+}
+
+func TestRenameKeepsTheColumnAndRewritesNothing(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Avro, avroRecord(`{"name":"name","type":"string"}`), `{"name":"ann"}`)
+		w.syncSubject()
+		before, _ := w.engine().Schema().FindFieldByName("name")
+		for _, names := range [][2]string{{"buyer", "name"}, {"name", "buyer"}} {
+			w.writeValues(schema.Avro, avroRecord(`{"name":"`+names[0]+`","type":"string","aliases":["`+names[1]+`"]}`),
+				`{"`+names[0]+`":"bob"}`)
+			w.syncSubject()
+			after, _ := w.engine().Schema().FindFieldByName(names[0])
+			if operation := w.engine().CurrentSnapshot().Summary.Operation; after.ID != before.ID || operation != table.OpAppend {
+				t.Errorf("%s has the ID %d after an %s, want %d after an append", names[0], after.ID, operation, before.ID)
+			}
+		}
+		w.wantFields("name string", "ann; bob; bob")
+	})
+}
+
+// writeWidening leaves a table whose rewrite has not begun.
+func (w *world) writeWidening(files int) {
+	narrow := w.encode(w.t, schema.Avro, avroRecord(`{"name":"price","type":"int"}`), `{"price":10}`)
+	for range files {
+		w.writeEncoded(narrow)
+		w.syncSubject()
+	}
+	w.writeValues(schema.Avro, avroRecord(`{"name":"price","type":"double"}`), `{"price":0.5}`)
+	w.afterCommit = func() {
+		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: "orders/data/", Times: 1})
+	}
+	if err := w.sync(); err == nil || !w.load().State.IsRewriting() {
+		w.t.Fatalf("got %v, want a rewrite that has failed", err)
+	}
+}
+
+func TestQueryDuringARewriteIsRightOrFails(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeWidening(3)
+		steps := 0
+		for loaded := w.load(); loaded.State.IsRewriting(); steps++ {
+			if got, err := w.readRows("price"); err == nil {
+				t.Fatalf("after %d steps, a query gets %v", steps, got)
+			}
+			if steps == 2 { // it mixes rewritten rows with others
+				w.compact()
+			}
+			check(t, loaded.Load(t.Context()))
+			check(t, loaded.Rewrite(t.Context(), time.Time{})) // one file at a time
+		}
+		if steps < 3 {
+			t.Errorf("the rewrite had %d steps, want at least 3", steps)
+		}
+		w.wantFields("price double", "10; 10; 10; 0.5")
+	})
+}
+
+func TestTypeCanChangeAgainDuringARewrite(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeWidening(2)
+		check(t, w.load().Rewrite(t.Context(), time.Time{}))
+		w.writeValues(schema.Avro, avroRecord(`{"name":"cost","aliases":["price"],"type":["double","string"]}`), `{"cost":"free"}`)
+		w.syncSubject()
+		w.wantFields("cost string", `10; 10; 0.5; "free"`)
+	})
+}
+
+func TestRewriteKeepsWhatItCannotConvert(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"long"},{"name":"at","type":"long"}`),
+			`{"n":9007199254740993,"at":0}`, `{"n":1,"at":9223372036854775807}`)
+		w.syncSubject()
+		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"double"},`+
+			`{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}}`), `{"n":1,"at":0}`)
+		if n := w.syncSubject().Sum().Misfits; n != 1 {
+			t.Errorf("%d misfits were counted, want 1", n)
+		}
+		w.wantRows(`{"n":9007199254740993,"at":0} (null); `+
+			`{"n":1,"at":9223372036854775807} the field "at" does not fit its column: see _value; (null) (null)`,
+			"_value", "_error")
+	})
+}
+
+func TestColumnsThatAnotherEngineHasChangedStay(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		version := func(kind string) string {
+			return avroRecord(`{"name":"a","type":"int"},{"name":"r","type":` + nestedRecord("I", `{"name":"n","type":"`+kind+`"}`) + `}`)
+		}
+		w.writeValues(schema.Avro, version("int"), `{"a":1,"r":{"n":1}}`)
+		w.syncSubject()
+		w.change(func(tx *table.Transaction) error {
+			return tx.UpdateSchema(true, false).RenameColumn([]string{"a"}, "mine").
+				AddColumn([]string{"r", "note"}, iceberg.PrimitiveTypes.Int32, "", false, nil).Commit()
+		})
+		w.writeValues(schema.Avro, version("double"), `{"a":2,"r":{"n":0.5}}`)
+		w.syncSubject()
+		w.wantFields("mine long, r struct", `1 {"n":1,"note":null}; 2 {"n":0.5,"note":null}`)
+	})
+}
+
+func TestValidRecordsAreNotErrors(t *testing.T) {
+	inv.Covers(t, "INV-I5")
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.JSON, `{"properties":{"at":{"type":"string","format":"date-time"},"n":{"type":"integer"},`+
+			`"x":{"type":"number"}}}`,
+			`{"at":"2026-01-31T12:00:00.5","channel":"web"}`, `{"at":"2026-01-31t13:00:00+01:00","n":1e18}`,
+			`{"at":"2016-12-31T23:59:60z","x":9007199254740993}`, `{"n":1e30}`, `{"n":2e30}`)
+		run := w.syncSubject()
+		const misfit = `(null) (null) (null) the field "n" does not fit its column: see _value`
+		w.wantRows("2026-01-31T12:00:00.5Z (null) (null) (null); 2026-01-31T12:00:00Z 1000000000000000000 (null) (null); "+
+			"2017-01-01T00:00:00Z (null) 9.007199254740992e+15 (null); "+misfit+"; "+misfit, "at", "n", "x", "_error")
+		if n, warnings := run.Sum().Misfits, strings.Count(fmt.Sprint(w.log), `"n" does not fit`); n != 2 || warnings != 1 {
+			t.Errorf("%d misfits and %d warnings, want 2 and 1", n, warnings)
+		}
+	})
+}
+
+func TestColumnWithAFieldsNameHasThatField(t *testing.T) {
+	inv.Covers(t, "INV-I5")
+	simulate(t, func(t *testing.T, w *world) {
+		const first = `"user.name":{"type":"integer"},"_id":{"type":"integer"},"नाम":{"type":"integer"}`
+		w.writeValues(schema.JSON, `{"properties":{`+first+`}}`, `{"user.name":1,"_id":2,"नाम":3}`)
+		w.syncSubject()
+		w.writeValues(schema.JSON, `{"properties":{`+first+`,"user_name":{"type":"integer"}}}`, `{"user_name":4}`)
+		w.syncSubject()
+		w.wantFields("_id_2 long, user_name_2 long, नाम long, user_name long", "2 1 3 (null); (null) (null) (null) 4")
+		for column, field := range map[string]string{"_id_2": "_id", "user_name_2": "user.name"} {
+			f, _ := w.engine().Schema().FindFieldByName(column)
+			line := fmt.Sprintf("topic orders: the field %q has the column %q", field, column)
+			if !strings.Contains(f.Doc, `"`+field+`"`) || !slices.Contains(w.log, line) {
+				t.Errorf("%s has the doc %q, and the log is %q", column, f.Doc, w.log)
+			}
+		}
+	})
+}
+
+func TestNewColumnsOfS3TablesHaveNoCapitals(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.JSON, `{"properties":{"orderId":{"properties":{"N":{"type":"integer"},"n":{"type":"integer"}}}}}`,
+			`{"orderId":{"N":1,"n":2}}`)
+		catalog := lake.Uncompressed{lake.NewBucketCatalog(lake.Place{Bucket: w.store, Location: "s3://a--table-s3"})}
+		check(t, w.newWriter(catalog, false).Run(t.Context()))
+		engine, err := lake.OpenAsEngine(t.Context(), catalog, topicName)
+		check(t, err)
+		for column, doc := range map[string]string{"orderid": `"orderId".`, "orderid.n": "", "orderid.n_2": `"N".`} {
+			if f, ok := engine.Schema().FindFieldByName(column); !ok || strings.TrimPrefix(f.Doc, "Holds the field ") != doc {
+				t.Errorf("%s is %v in %v", column, f, engine.Schema())
+			}
+		}
+	})
+}

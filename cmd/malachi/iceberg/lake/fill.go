@@ -1,0 +1,192 @@
+package lake
+
+// This file makes the earlier rows of a table follow a change of its columns.
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/iceberg-go"
+	"github.com/apache/iceberg-go/table"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
+)
+
+// filledFiles remembers the data files that need no rewrite. It is only a cache: a file's rows show
+// what they need, so other engines can compact the table meanwhile.
+type filledFiles struct {
+	// The entries hold for one table and one set of pending columns.
+	of        filledKey
+	locations map[string]bool
+}
+
+type filledKey struct {
+	table    string
+	schemaID int
+	before   int64
+}
+
+// filler replaces the files in which a rows.Filler changes a row.
+type filler struct {
+	*rewriter
+	mapping *rows.Mapping
+	rows    *rows.Filler
+	batch   *arrow.Schema
+	fields  []cellMap
+	// changed counts the rows that were changed in the replaced files.
+	changed int64
+}
+
+func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler) (*filler, error) {
+	r, err := t.beginRewrite(ctx, table.OpOverwrite)
+	if err != nil {
+		return nil, err
+	}
+	f := &filler{rewriter: r, mapping: m, rows: of}
+	f.batch, f.fields, err = r.mapLayout(m.Layout())
+	return f, err
+}
+
+// Rewrite fills the pending columns until about the deadline. The commit that gives them their names
+// requires the snapshot in which no row was found to lack a cell (INV-I4).
+func (t *Table) Rewrite(ctx context.Context, deadline time.Time) error {
+	return t.fail(ctx, t.rewrite(ctx, deadline))
+}
+
+func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
+	m, err := t.ReadMapping()
+	if err != nil {
+		return err
+	}
+	f, err := t.beginFill(ctx, m, m.NewFiller())
+	if err != nil {
+		return err
+	}
+	if key := (filledKey{t.ID(), f.schema.ID, t.State.RewriteBefore}); t.filled.of != key {
+		t.filled = filledFiles{key, map[string]bool{}}
+	}
+	isDone, hasWorked := true, false
+	for file, err := range t.listDataFiles(ctx, *f.base.CurrentSnapshot()) {
+		if err != nil {
+			return err
+		}
+		if t.filled.locations[file.FilePath()] || f.hasOnlyLaterRows(file) {
+			continue
+		}
+		if hasWorked && time.Now().After(deadline) {
+			isDone = false
+			break
+		}
+		if err := f.fillFile(ctx, file); err != nil {
+			return err
+		}
+		t.filled.locations[file.FilePath()], hasWorked = !f.removed[file.FilePath()], true
+	}
+	for _, file := range f.added {
+		t.filled.locations[file.FilePath()] = true
+	}
+	switch {
+	case isDone:
+		t.filled = filledFiles{}
+		return f.finish(ctx)
+	case len(f.removed) == 0:
+		return nil
+	}
+	if err := f.storeMapping(m); err != nil {
+		return err
+	}
+	return f.Commit(ctx)
+}
+
+// hasOnlyLaterRows reports whether a file's rows were all made for the present columns.
+func (f *filler) hasOnlyLaterRows(file iceberg.DataFile) bool {
+	sequence, _ := f.schema.FindFieldByName(rows.SequenceColumn)
+	lowest, err := iceberg.LiteralFromBytes(sequence.Type, file.LowerBoundValues()[sequence.ID])
+	bound, hasBound := lowest.(iceberg.Int64Literal)
+	return err == nil && hasBound && int64(bound) >= f.State.RewriteBefore
+}
+
+// finish drops the retired columns, names the pending ones, and commits.
+func (f *filler) finish(ctx context.Context) error {
+	f.mapping.FinishRewrite()
+	f.State.RewriteBefore = 0
+	if len(f.removed) == 0 {
+		f.operation = table.OpReplace
+	}
+	if err := f.storeMapping(f.mapping); err != nil {
+		return err
+	}
+	return f.Commit(ctx)
+}
+
+// fillFile replaces a file if one of its rows changes.
+func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
+	files, needsRewrite := []iceberg.DataFile{file}, false
+	if err := f.withRows(ctx, files, func(all batches) error {
+		for batch, err := range all {
+			if err != nil {
+				return err
+			}
+			needsRewrite = f.changesRow(batch)
+			batch.Release()
+			if needsRewrite {
+				break
+			}
+		}
+		return nil
+	}); err != nil || !needsRewrite {
+		return err
+	}
+	return f.replace(ctx, files, func(all batches) batches {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			for batch, err := range all {
+				if err == nil {
+					batch = f.fillBatch(batch)
+				}
+				if !yield(batch, err) {
+					return
+				}
+			}
+		}
+	})
+}
+
+func (f *filler) changesRow(batch arrow.RecordBatch) bool {
+	for i := range int(batch.NumRows()) {
+		if _, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, i)); outcome.HasChanged {
+			return true
+		}
+	}
+	return false
+}
+
+// fillBatch releases its argument.
+func (f *filler) fillBatch(batch arrow.RecordBatch) arrow.RecordBatch {
+	defer batch.Release()
+	builder := array.NewRecordBuilder(memory.DefaultAllocator, f.batch)
+	for i := range int(batch.NumRows()) {
+		cells, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, i))
+		if outcome.HasChanged {
+			f.changed++
+		}
+		if outcome.HasMisfit {
+			f.State.Misfits++
+		}
+		for j := range f.fields {
+			if f.fields[j].column != nil {
+				f.fields[j].appendField(builder.Field(j), cells)
+			}
+		}
+	}
+	columns := slices.Clone(batch.Columns()) // those of other engines stay as they are
+	for j := range f.fields {
+		if f.fields[j].column != nil {
+			columns[j] = builder.Field(j).NewArray()
+		}
+	}
+	return array.NewRecordBatch(f.batch, columns, batch.NumRows())
+}

@@ -1,0 +1,331 @@
+package rows
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Schemas come from tenants, and a small one can describe a huge tree.
+const (
+	// maxColumns counts those at all levels. Further fields get none.
+	maxColumns = 2000
+	// maxColumnDepth is the level at which a value becomes JSON text.
+	maxColumnDepth = 20
+	// maxBindings bounds the fields that are looked at for one schema.
+	maxBindings = 5 * maxColumns
+	// maxNameBytes is the longest name of a field that gets a column.
+	maxNameBytes = 255
+	// unknownPrecision is what Kafka Connect declares for a decimal without a precision.
+	unknownPrecision = 64
+	// widestScale is the scale for decimals that each have their own. It leaves room for any 64-bit
+	// integer before the point.
+	widestScale = 18
+)
+
+// valueField holds a value that is not a record.
+const valueField = "value"
+
+// ErrFilesOutdated stops an export, which cannot rewrite its files. It is a storage.ErrConflict.
+var ErrFilesOutdated = fmt.Errorf("the earlier files cannot represent that: %w", storage.ErrConflict)
+
+// binding says where the values of one type of one schema go.
+type binding struct {
+	column *Column
+	// kind and perSecond are those of the values, which can differ from those of the column.
+	kind      shape.Kind
+	perSecond int64
+	path      string // of the field, for messages
+	index     int    // of the column in its record
+	items     *binding
+	// fields has nil for a declared field without a column.
+	fields map[string]*binding
+	// defaults are the fields whose absence means the cell absent.
+	defaults    []*binding
+	absent      any
+	absentBytes int
+}
+
+// binder fits the types of one schema into the columns, which it changes as necessary. It changes
+// nothing if it has seen the schema before.
+type binder struct {
+	*Mapping
+	id schema.ID
+	// family is the position of the schema's family, or -1 if no more sources can be stored.
+	family int
+	// claimsOnly matches the schema with the columns of 0.8.0, and adds and changes none.
+	claimsOnly bool
+	say        func(format string, args ...any)
+
+	free, bindings int
+	enclosing      []*shape.Type
+	depth          int
+
+	hasChanged bool
+	// err is the first change that the format cannot follow.
+	err error
+}
+
+// bindValue returns the binding of the root if the type is a record, and otherwise that of
+// valueField. It returns nil if there are too many columns.
+func (b *binder) bindValue(declared *shape.Type) (bound *binding) {
+	b.free = maxColumns + 1 - b.root.count()
+	if t := shape.Merge(declared.ListAlternatives()); t.Kind == shape.Record && len(t.Fields) > 0 && !t.IsDecimal {
+		bound = b.bind(&b.root, declared, "")
+	} else {
+		field := shape.Field{Name: valueField, Type: declared}
+		wrapper := &shape.Type{Kind: shape.Record, Name: t.Name, Fields: []shape.Field{field}}
+		if root := b.bind(&b.root, wrapper, ""); root != nil {
+			bound = root.fields[valueField]
+		}
+	}
+	if b.hasChanged {
+		b.nameColumns()
+	}
+	return bound
+}
+
+// rewrite notes a change that earlier rows must follow.
+func (b *binder) rewrite(format string, args ...any) {
+	change := fmt.Sprintf("schema %d ", b.id) + fmt.Sprintf(format, args...)
+	if b.format == Iceberg {
+		b.say("%s: rewriting the earlier rows; until that has ended, a query of the field fails", change)
+	} else if b.err == nil {
+		b.err = fmt.Errorf("%s, and %w", change, ErrFilesOutdated)
+	}
+	b.hasChanged = true
+}
+
+// enter goes down into a type, until leave is called.
+func (b *binder) enter(alternatives []*shape.Type) (leave func()) {
+	outer := b.enclosing
+	b.enclosing, b.depth = append(outer, alternatives...), b.depth+1
+	return func() { b.enclosing, b.depth = outer, b.depth-1 }
+}
+
+// resolve returns the type that a column needs, and the schema's own types that it stands for. leaf
+// is the kind that the innermost items of the column have now, if any.
+func (b *binder) resolve(leaf shape.Kind, t *shape.Type) (*shape.Type, []*shape.Type) {
+	alternatives := t.ListAlternatives()
+	isRecursive := slices.ContainsFunc(alternatives, func(t *shape.Type) bool { return slices.Contains(b.enclosing, t) })
+	// A column that an earlier version made for a decimal keeps its kind, and so stays filled.
+	mayBeDecimal := leaf != shape.String && leaf != shape.Record && b.depth > 0
+	switch t = shape.Merge(alternatives); {
+	case mayBeDecimal && t.IsDecimal:
+		t = &shape.Type{Kind: shape.Decimal, Scale: widestScale}
+	case mayBeDecimal && t.Kind == shape.Decimal && t.Precision == unknownPrecision && t.Scale <= widestScale:
+	case t.Kind == shape.Decimal && t.Precision > DecimalDigits,
+		t.Kind == shape.Time && b.format == Iceberg: // Spark cannot read a table that has such a column
+		t = &shape.Type{Kind: shape.String}
+	case isRecursive,
+		b.depth >= maxColumnDepth && (t.Kind == shape.Record || t.Kind == shape.List || t.Kind == shape.Map):
+		t = &shape.Type{Kind: shape.JSON}
+	}
+	return t, alternatives
+}
+
+// sketch returns the column that a type needs, without the fields of a record.
+func (b *binder) sketch(leaf shape.Kind, declared *shape.Type) *Column {
+	t, alternatives := b.resolve(leaf, declared)
+	c := &Column{Kind: t.Kind, Scale: t.Scale, PerSecond: t.PerSecond}
+	switch {
+	case t.Kind == shape.Record && len(t.Fields) == 0:
+		c.Kind, c.IsEmpty = shape.JSON, true
+	case t.Kind == shape.List || t.Kind == shape.Map:
+		defer b.enter(alternatives)()
+		c.Items = b.sketch(leaf, t.Items)
+	}
+	return c
+}
+
+// sketchFor is sketch for the next values of a column.
+func (b *binder) sketchFor(c *Column, declared *shape.Type) *Column {
+	return b.sketch(c.findLeaf().Kind, declared)
+}
+
+// bind takes a column that can hold the type. It returns nil if that is a record without columns.
+func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
+	t, alternatives := b.resolve(c.findLeaf().Kind, declared)
+	out := &binding{column: c, kind: t.Kind, perSecond: t.PerSecond, path: path}
+	if timeLayouts[c.Kind] != "" {
+		c.PerSecond = cmp.Or(c.PerSecond, t.PerSecond) // 0.8.0 did not store it
+	}
+	switch {
+	case c.Kind == shape.List && t.Kind != shape.List:
+		out.items = b.bind(c.Items, declared, path)
+	case c.Items != nil:
+		defer b.enter(alternatives)()
+		out.items = b.bind(c.Items, t.Items, path)
+	case c.Kind == shape.Record:
+		defer b.enter(alternatives)()
+		b.bindRecord(out, t, alternatives)
+	}
+	if (c.Items != nil && out.items == nil) || (c.Kind == shape.Record && len(c.Fields) == 0) {
+		return nil // Parquet has no empty groups
+	}
+	return out
+}
+
+// bindRecord binds the fields of each record type that a value can have. Fields of the same name
+// have the type that they have in merged.
+func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []*shape.Type) {
+	record.fields = map[string]*binding{}
+	types := map[string]*shape.Type{}
+	for _, f := range merged.Fields {
+		record.fields[f.Name], types[f.Name] = nil, f.Type
+	}
+	recordTypes := listRecordTypes(merged, alternatives)
+	for _, t := range recordTypes {
+		if b.bindings += len(t.Fields) / 16; b.bindings > maxBindings {
+			return
+		}
+		m := b.newMatcher(record.column, t, len(recordTypes) == 1)
+		for i, position := range m.match(types) {
+			f := &t.Fields[i]
+			bound := record.fields[f.Name]
+			if bound == nil { // otherwise another record type has a field of this name
+				if bound = m.bindField(position, f, types[f.Name], joinPath(record.path, f.Name)); bound == nil {
+					continue
+				}
+				record.fields[f.Name], position = bound, m.findPrimary(bound.index)
+			} else if position < 0 {
+				position = m.findPrimary(bound.index)
+			}
+			absent := m.claim(position, f, bound)
+			if absent != nil && len(recordTypes) == 1 { // the records of a union omit no field of their own
+				bound.absent, bound.absentBytes = absent, len(f.Default())
+				record.defaults = append(record.defaults, bound)
+			}
+		}
+		m.finish()
+	}
+	if !b.claimsOnly {
+		b.followRenames(record)
+	}
+}
+
+// listRecordTypes returns the named records of a union, each with the field for its name, or else
+// the one merged record.
+func listRecordTypes(merged *shape.Type, alternatives []*shape.Type) (types []*shape.Type) {
+	last := alternatives[len(alternatives)-1]
+	if last.Name != "" || len(last.Fields) != 1 || !last.Fields[0].IsTypeName {
+		return []*shape.Type{merged}
+	}
+	for _, t := range alternatives {
+		if t.Name != "" {
+			named := *t
+			named.Fields = append(slices.Clip(t.Fields), shape.NewTypeField(last.Fields[0].Name, t.Name))
+			types = append(types, &named)
+		}
+	}
+	return types
+}
+
+func joinPath(record, field string) string {
+	if record == "" {
+		return field
+	}
+	return record + "." + field
+}
+
+// bindField binds a field to the column at a position, or to a new one for -1.
+func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, path string) (bound *binding) {
+	if m.bindings++; m.bindings > maxBindings {
+		return nil
+	}
+	if position < 0 {
+		return m.addColumn(f, declared, path)
+	}
+	position = m.chooseDuplicate(position, f, declared)
+	c := m.record.Fields[position]
+	if wider := widen(c, m.sketchFor(c, declared)); wider != c {
+		bound = m.widenColumn(position, c.withType(wider), declared, path)
+	} else {
+		bound = m.bind(c, declared, path)
+	}
+	if bound != nil {
+		bound.index = position
+	}
+	return bound
+}
+
+func (m *matcher) addColumn(f *shape.Field, declared *shape.Type, path string) *binding {
+	c := m.sketch("", declared)
+	c.Field, c.isNew = f.Name, true
+	if m.claimsOnly || len(f.Name) > maxNameBytes || m.free < c.count() {
+		return nil
+	}
+	m.free -= c.count()
+	bound := m.bind(c, declared, path)
+	if bound != nil {
+		bound.index = len(m.record.Fields)
+		m.record.Fields, m.hasChanged = append(m.record.Fields, c), true
+	}
+	return bound
+}
+
+// widenColumn replaces the column at a position.
+func (m *matcher) widenColumn(position int, wider *Column, declared *shape.Type, path string) *binding {
+	if m.claimsOnly {
+		return nil
+	}
+	old, bound := m.record.Fields[position], m.bind(wider, declared, path)
+	switch {
+	case bound == nil:
+	case old.isNew, m.format != Iceberg && isPromotion(old, wider):
+		wider.IsPending = old.IsPending
+		m.record.Fields[position], m.hasChanged = wider, true
+	default:
+		m.rewrite("changes the column of the field %q from %s to %s", path, old.describeType(), wider.describeType())
+		m.retire(m.record, position, wider)
+	}
+	return bound
+}
+
+func (c *Column) describeType() string {
+	switch {
+	case c.IsEmpty:
+		return "empty record"
+	case c.Items != nil:
+		return string(c.Kind) + " of " + c.Items.describeType()
+	}
+	return string(c.Kind)
+}
+
+// bindStored returns the binding for JSON that has the column's own types, such as a stored default.
+func bindStored(c *Column) *binding {
+	b := &binding{column: c, kind: c.Kind}
+	if c.Items != nil {
+		b.items = bindStored(c.Items)
+	}
+	if c.Kind != shape.Record {
+		return b
+	}
+	b.fields = map[string]*binding{}
+	for i, f := range c.Fields {
+		if f.Into != 0 {
+			continue
+		}
+		field := bindStored(f)
+		field.index, b.fields[f.Field] = i, field
+		for _, s := range f.Sources {
+			b.fields[s.Field] = cmp.Or(b.fields[s.Field], field)
+		}
+	}
+	return b
+}
+
+// readStored returns nil unless the whole JSON fits the column.
+func readStored(c *Column, json string) any { return readWhole(bindStored(c), json) }
+
+func readWhole(b *binding, json string) any {
+	r := cellReader{in: newJSONDecoder([]byte(json)), keepsNanos: true}
+	if cell := r.read(b); !r.hasMisfit {
+		return cell
+	}
+	return nil
+}

@@ -1,0 +1,331 @@
+package rows
+
+// This file brings a row up to date with the columns: it moves the cells of retired columns, and
+// fills the cells of the fields that the row's version lacks. Doing so twice changes nothing, and
+// the original cells are never modified.
+
+import (
+	"encoding/json"
+	"encoding/json/jsontext"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+)
+
+// Filler updates the stored rows of a table. The mapping must not change while it is used.
+type Filler struct {
+	mapping *Mapping
+	// repairs also corrects what 0.8.0 has left wrong. Otherwise only pending columns are filled.
+	repairs  bool
+	versions map[variant]*versionFiller
+	// typeCell is the position of the type's name among the cells of the fields, or -1.
+	typeCell int
+}
+
+// NewFiller returns the filler for the columns that are pending.
+func (m *Mapping) NewFiller() *Filler {
+	return &Filler{mapping: m, versions: map[variant]*versionFiller{}, typeCell: m.root.findTypeName()}
+}
+
+func (c *Column) findTypeName() int {
+	return slices.IndexFunc(c.Fields, func(f *Column) bool { return f.IsTypeName && f.Into == 0 })
+}
+
+// Outcome says what Fill has done to a row.
+type Outcome struct {
+	HasChanged bool
+	// HasMisfit means that a cell is out of the range of its new column.
+	HasMisfit bool
+}
+
+// Fill returns the cells that a row of the mapping's layout should have.
+func (f *Filler) Fill(row []any) (_ []any, outcome Outcome) {
+	id, isDecoded := row[schemaIDCell].(int64)
+	if !isDecoded || row[valueBytesCell] != nil {
+		id = 0 // another engine can still have set cells
+	}
+	fields := row[fieldCells:]
+	v := f.findVersion(schema.ID(id), fields)
+	text, hasText := row[valueCell].(string)
+	problem, _ := row[errorCell].(string)
+	v.checksText = f.repairs && hasText && strings.HasSuffix(problem, ReleasedError)
+	var json []byte
+	if hasText && id != 0 && (v.checksText || v.isOpen()) {
+		json = v.prepareText(text)
+	}
+	filled := v.fillFields(fields, json)
+	isFalseError := v.checksText && v.isExplained && !v.hasMisfit && hasAnyCell(filled, v.hasDeclared)
+	if !v.hasChanged && !isFalseError {
+		return row, outcome
+	}
+	next := slices.Concat(row[:fieldCells], filled)
+	if v.isInexact && !hasText { // a rewrite must lose nothing
+		next[valueCell] = string(appendCell(nil, &f.mapping.root, fields, byField))
+	}
+	switch {
+	case isFalseError:
+		next[errorCell] = cutReleasedError(problem)
+	case v.lost != "" && problem == "":
+		next[errorCell] = describeField(v.lost) + " " + MisfitError
+	}
+	return next, Outcome{HasChanged: true, HasMisfit: v.lost != ""}
+}
+
+func (f *Filler) findVersion(id schema.ID, fields []any) *versionFiller {
+	name := variant{id: id}
+	if f.typeCell >= 0 && f.typeCell < len(fields) {
+		name.message, _ = fields[f.typeCell].(string)
+	}
+	if v := f.versions[name]; v != nil {
+		return v
+	}
+	// Only a Protobuf file can have several families, and its rows then name their message.
+	family := slices.IndexFunc(f.mapping.Families, func(family *Family) bool {
+		isOfType := family.Type != schema.Protobuf || name.message == "" || slices.Contains(family.Names, name.message)
+		return isOfType && slices.Contains(family.Schemas, id)
+	})
+	if len(f.versions) == maxSchemas {
+		clear(f.versions)
+	}
+	v := f.mapping.newVersionFiller(family, id)
+	v.needsPending, f.versions[name] = !f.repairs, v
+	return v
+}
+
+// versionFiller fills the cells of the rows of one version.
+type versionFiller struct {
+	mapping *Mapping
+	family  int // -1 if it is unknown
+	id      schema.ID
+	// needsPending leaves the other columns alone, in which another engine may have set null.
+	needsPending bool
+	// checksText compares the cells with the JSON, for a repair.
+	checksText bool
+	plans      map[recordType][]addedField
+	bindings   map[*Column]*binding
+
+	fillResult
+}
+
+// fillResult describes the last row.
+type fillResult struct {
+	hasChanged bool
+	addedBytes int
+	// isInexact means that a moved cell was rounded or, if lost names its field, is out of range.
+	isInexact bool
+	lost      string
+	textFindings
+}
+
+// recordType is a type that the records of a column can have. Its name is "" if they do not say.
+type recordType struct {
+	column *Column
+	name   string
+}
+
+// addedField is a field that the rows' version lacks.
+type addedField struct {
+	position int
+	source   *Source
+	absent   any
+}
+
+func (m *Mapping) newVersionFiller(family int, id schema.ID) *versionFiller {
+	return &versionFiller{
+		mapping: m, family: family, id: id, plans: map[recordType][]addedField{}, bindings: map[*Column]*binding{},
+	}
+}
+
+// isOpen reports whether the values can have members that their version does not declare.
+func (v *versionFiller) isOpen() bool {
+	return v.family >= 0 && v.mapping.Families[v.family].Type == schema.JSON
+}
+
+// fillFields takes the cells of a value's fields, and its JSON if the cells may lack a part of that.
+func (v *versionFiller) fillFields(cells []any, json []byte) []any {
+	v.fillResult = fillResult{}
+	filled, _ := v.fillRecord(&v.mapping.root, cells, json, !v.needsPending)
+	return filled
+}
+
+// fill returns a cell, and whether it differs. isDue means that null cells in it may be filled.
+func (v *versionFiller) fill(c *Column, cell any, json jsontext.Value, isDue bool) (_ any, hasChanged bool) {
+	cells, isNested := cell.([]any)
+	switch {
+	case cell == nil && v.checksText:
+		cell = v.recoverCell(c, json)
+		v.hasChanged = v.hasChanged || cell != nil
+		return cell, cell != nil
+	case !isNested || (c.findLeaf().Kind != shape.Record && !v.checksText):
+		return cell, false
+	case c.Kind == shape.Record:
+		return v.fillRecord(c, cells, json, isDue)
+	}
+	return v.fillItems(c, cells, json, isDue)
+}
+
+func (v *versionFiller) fillItems(c *Column, cells []any, text jsontext.Value, isDue bool) (_ []any, hasChanged bool) {
+	var items []jsontext.Value
+	var members map[string]jsontext.Value
+	if c.Kind == shape.Map {
+		members = splitMembers(text)
+	} else if text == nil || json.Unmarshal(text, &items) != nil || len(items) != len(cells) {
+		items = nil // another engine can have changed the list
+	}
+	out := editor{cells: cells}
+	for i := 0; i < len(cells); i++ {
+		var item jsontext.Value
+		if c.Kind == shape.Map {
+			item = members[cells[i].(string)]
+			i++
+		} else if items != nil {
+			item = items[i]
+		}
+		if cell, hasChanged := v.fill(c.Items, cells[i], item, isDue); hasChanged {
+			out.set(i, cell)
+		}
+	}
+	return out.cells, out.isCopy
+}
+
+func splitMembers(text jsontext.Value) (members map[string]jsontext.Value) {
+	if text != nil && json.Unmarshal(text, &members) != nil {
+		return nil // it is not an object
+	}
+	return members
+}
+
+func (v *versionFiller) fillRecord(c *Column, cells []any, json jsontext.Value, isDue bool) (_ []any, hasChanged bool) {
+	out, members := editor{cells: cells}, splitMembers(json)
+	v.moveRetired(c, &out, members, isDue)
+	added := v.planRecord(c, out.cells)
+	for _, a := range added {
+		field := c.Fields[a.position]
+		if out.get(a.position) != nil || !(isDue || field.IsPending) {
+			continue
+		}
+		cell, size := a.absent, len(a.source.Default)
+		if member := members[a.source.Field]; member != nil && v.isOpen() {
+			cell, size = readWhole(v.bindStored(field), string(member)), len(member)
+			v.isExplained = true
+			delete(members, a.source.Field)
+		}
+		if cell != nil {
+			out.set(a.position, cell)
+			v.addedBytes += size
+		}
+	}
+	for i, field := range c.Fields {
+		if field.Into != 0 {
+			continue
+		}
+		member := takeMember(members, field)
+		v.hasDeclared = v.hasDeclared || (member != nil && member.Kind() != 'n')
+		if cell, hasChanged := v.fill(field, out.get(i), member, isDue || field.IsPending); hasChanged {
+			out.set(i, cell)
+		}
+	}
+	v.noteUndeclared(members)
+	v.hasChanged = v.hasChanged || out.isCopy
+	return out.cells, out.isCopy
+}
+
+// takeMember returns a column's member under any of its names, and removes it from the map.
+func takeMember(members map[string]jsontext.Value, c *Column) jsontext.Value {
+	name := c.Field
+	for _, s := range c.Sources {
+		if members[name] == nil {
+			name = s.Field
+		}
+	}
+	member := members[name]
+	delete(members, name)
+	return member
+}
+
+// moveRetired empties the retired columns of a record. A cell that its successor has already stays.
+func (v *versionFiller) moveRetired(c *Column, out *editor, members map[string]jsontext.Value, isDue bool) {
+	for i, field := range c.Fields {
+		if !field.IsRetired || out.get(i) == nil {
+			continue
+		}
+		position := field.Into - 1
+		cell, _ := v.fill(field, out.get(i), members[field.Field], isDue)
+		converted, isExact := convertCell(cell, field, c.Fields[position])
+		if converted == nil {
+			v.lost = field.Field
+		}
+		if out.get(position) == nil {
+			out.set(position, converted)
+		} else {
+			isExact = false
+		}
+		out.set(i, nil)
+		v.isInexact = v.isInexact || !isExact
+	}
+}
+
+// planRecord returns the fields that later versions have added to the type of a record.
+func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
+	if v.family < 0 {
+		return nil
+	}
+	t := recordType{column: c}
+	if i := c.findTypeName(); i >= 0 && i < len(cells) {
+		t.name, _ = cells[i].(string)
+	}
+	added, isKnown := v.plans[t]
+	if isKnown {
+		return added
+	}
+	// A record without a type's name is from before the column had several types.
+	name, known := cutNamespace(t.name), v.mapping.listRecordTypes(c, v.family)
+	if len(known) == 1 || (len(known) > 0 && t.name == "") {
+		name = known[0]
+	}
+	for i, field := range c.Fields {
+		s := v.mapping.findFirstSource(field, v.family, name)
+		if s == nil || field.Into != 0 || !v.mapping.Families[v.family].precedes(v.id, s.Since) {
+			continue
+		}
+		a := addedField{position: i, source: s}
+		if s.Default != "" {
+			a.absent = readWhole(v.bindStored(field), s.Default)
+		}
+		added = append(added, a)
+	}
+	v.plans[t] = added
+	return added
+}
+
+func (v *versionFiller) bindStored(c *Column) *binding {
+	if v.bindings[c] == nil {
+		v.bindings[c] = bindStored(c)
+	}
+	return v.bindings[c]
+}
+
+// editor changes a copy of some cells. A record can lack its last cells.
+type editor struct {
+	cells  []any
+	isCopy bool
+}
+
+func (e *editor) get(i int) any {
+	if i >= len(e.cells) {
+		return nil
+	}
+	return e.cells[i]
+}
+
+func (e *editor) set(i int, cell any) {
+	if !e.isCopy {
+		e.cells, e.isCopy = slices.Clone(e.cells), true
+	}
+	if i >= len(e.cells) {
+		e.cells = append(e.cells, make([]any, i+1-len(e.cells))...)
+	}
+	e.cells[i] = cell
+}

@@ -1,0 +1,135 @@
+package rows
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+)
+
+// Mapping says which column each field of the values' schemas has, in one export or table. It is
+// not safe for concurrent use.
+type Mapping struct {
+	// Families is stored beside Columns.
+	Families []*Family
+	// LowersNames makes the names of new columns lower case.
+	LowersNames bool
+
+	format Format
+	root   Column
+	// hasNewRewrite means that a column has become pending since the mapping was restored.
+	hasNewRewrite bool
+}
+
+// Family is a type of value, with the versions of its schema that the columns are made for.
+type Family struct {
+	Type schema.Type `json:"type"`
+	// Names has those of the type in all versions. A union has several.
+	Names []string `json:"names"`
+	// Schemas is ordered by version, which IDs need not be.
+	Schemas []schema.ID `json:"schemas"`
+	// HasUndeclared means that a row has a member that its JSON schema does not declare.
+	HasUndeclared bool `json:"undeclared,omitempty"`
+}
+
+// precedes reports whether a schema is an earlier version than another. Every version precedes 0.
+func (f *Family) precedes(a, b schema.ID) bool {
+	return b == 0 || (a != 0 && slices.Index(f.Schemas, a) < slices.Index(f.Schemas, b))
+}
+
+// Source is a field of one record type of a family.
+type Source struct {
+	// Family is a position in Mapping.Families.
+	Family int `json:"family,omitempty"`
+	// Record is the name of the type that has the field, without its namespace.
+	Record string `json:"record,omitempty"`
+	Field  string `json:"field"`
+	// Number identifies a Protobuf field. Any other field is identified by its name.
+	Number int `json:"number,omitempty"`
+	// Since is the earliest version that is known to have the field, or 0 if only an alias names it.
+	// Until, if not 0, is the version from which its name or number means another field.
+	Since schema.ID `json:"since,omitempty"`
+	Until schema.ID `json:"until,omitempty"`
+	// IsAdded means that the version before Since is known to lack the number.
+	IsAdded bool `json:"added,omitempty"`
+	// Default is the JSON of the cell that versions before Since have.
+	Default string `json:"default,omitempty"`
+
+	// isNew means that no row has the field yet.
+	isNew bool
+}
+
+func (s *Source) isValid(families int) bool { return s != nil && s.Family >= 0 && s.Family < families }
+
+// RestoreMapping takes ownership of stored columns and families, which are empty for a new export or
+// table. It returns false if they are damaged.
+func RestoreMapping(format Format, columns []*Column, families []*Family) (_ *Mapping, ok bool) {
+	m := &Mapping{Families: families, format: format, root: Column{Kind: shape.Record, Fields: columns}}
+	return m, !slices.Contains(families, nil) && m.root.hasValidFields(len(families))
+}
+
+// Columns returns the columns of the values' fields so far.
+func (m *Mapping) Columns() []*Column { return m.root.Fields }
+
+// Layout returns the record that describes the cells of a row. It shares the mapping's columns.
+func (m *Mapping) Layout() *Column {
+	return &Column{Kind: shape.Record, Fields: append(m.format.ListRecordColumns(), m.root.Fields...)}
+}
+
+// HasNewRewrite reports whether the rows so far have come to need a rewrite since RestoreMapping.
+func (m *Mapping) HasNewRewrite() bool { return m.hasNewRewrite }
+
+// FinishRewrite declares that a Filler has found nothing left to do in any row.
+func (m *Mapping) FinishRewrite() {
+	m.root.visitRecords("", func(record *Column, _ string) {
+		record.dropRetired()
+		for _, c := range record.Fields {
+			c.IsPending = false
+		}
+	})
+	m.hasNewRewrite = false
+}
+
+// findFirstSource returns the source with which a record type has got the column, or nil.
+func (m *Mapping) findFirstSource(c *Column, family int, record string) (first *Source) {
+	for _, s := range c.Sources {
+		isOfType := s.Family == family && s.Record == record && s.Since != 0
+		if isOfType && (first == nil || m.Families[family].precedes(s.Since, first.Since)) {
+			first = s
+		}
+	}
+	return first
+}
+
+// listRecordTypes returns the types that a family has in a record column, earliest version first.
+func (m *Mapping) listRecordTypes(record *Column, family int) (names []string) {
+	var earliest schema.ID
+	for _, c := range record.Fields {
+		for _, s := range c.Sources {
+			if s.Family != family || s.Since == 0 {
+				continue
+			}
+			if s.Since != earliest && m.Families[family].precedes(s.Since, earliest) {
+				earliest = s.Since
+				names = slices.DeleteFunc(names, func(name string) bool { return name == s.Record })
+				names = slices.Insert(names, 0, s.Record)
+			} else if !slices.Contains(names, s.Record) {
+				names = append(names, s.Record)
+			}
+		}
+	}
+	return names
+}
+
+// countEntries returns the number of versions and sources, which the stored state grows with.
+func (m *Mapping) countEntries() (n int) {
+	for _, f := range m.Families {
+		n += len(f.Schemas) + len(f.Names)
+	}
+	m.root.visitRecords("", func(record *Column, _ string) {
+		for _, c := range record.Fields {
+			n += len(c.Sources)
+		}
+	})
+	return n
+}

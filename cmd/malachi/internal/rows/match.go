@@ -1,0 +1,340 @@
+package rows
+
+// This file follows a field through the versions of its schema.
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/internal/schema/shape"
+)
+
+// maxDefaultBytes bounds the stored default of a field.
+const maxDefaultBytes = 4 << 10
+
+// fieldKey identifies a field in one version of a record type.
+type fieldKey struct {
+	name   string
+	number int
+}
+
+func newKey(name string, number int) fieldKey {
+	if number != 0 {
+		return fieldKey{number: number}
+	}
+	return fieldKey{name: name}
+}
+
+func (s *Source) key() fieldKey { return newKey(s.Field, s.Number) }
+
+// matcher finds the columns for the fields of one record type of a schema.
+type matcher struct {
+	*binder
+	record   *Column
+	declared *shape.Type
+	// typeName is the value of Source.Record.
+	typeName string
+	// byKey has the positions of the columns that the type has had for a key, and byName those of
+	// all columns that have had a field of a name.
+	byKey     map[fieldKey][]int
+	byName    map[string][]int
+	isClaimed map[int]bool
+	// hasEarlierRows means that rows of an earlier version of the type may be stored.
+	hasEarlierRows bool
+}
+
+func cutNamespace(name string) string { return name[strings.LastIndexByte(name, '.')+1:] }
+
+func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType bool) *matcher {
+	m := &matcher{
+		binder: b, record: record, declared: declared, typeName: cutNamespace(declared.Name),
+		byKey: map[fieldKey][]int{}, byName: map[string][]int{}, isClaimed: map[int]bool{},
+	}
+	// A renamed type keeps its first name in the sources.
+	if known := b.listRecordTypes(record, b.family); !slices.Contains(known, m.typeName) {
+		isAlias := func(name string) bool {
+			return slices.ContainsFunc(declared.Aliases, func(alias string) bool { return cutNamespace(alias) == name })
+		}
+		if i := slices.IndexFunc(known, isAlias); i >= 0 {
+			m.typeName = known[i]
+		} else if isOnlyType && len(known) == 1 {
+			m.typeName = known[0]
+		}
+	}
+	for i, c := range record.Fields {
+		if c.Into != 0 {
+			continue
+		}
+		m.byName[c.Field] = append(m.byName[c.Field], i)
+		for _, s := range c.Sources {
+			if s.Field != c.Field && s.Until == 0 {
+				m.byName[s.Field] = append(m.byName[s.Field], i)
+			}
+			if m.owns(s) {
+				m.byKey[s.key()] = append(m.byKey[s.key()], i)
+				m.hasEarlierRows = m.hasEarlierRows || (!s.isNew && m.versions().precedes(s.Since, b.id))
+			}
+		}
+	}
+	return m
+}
+
+func (m *matcher) owns(s *Source) bool { return s.Family == m.family && s.Record == m.typeName }
+
+func (b *binder) versions() *Family { return b.Families[b.family] }
+
+func (b *binder) isNewest() bool {
+	return b.family >= 0 && b.id == b.versions().Schemas[len(b.versions().Schemas)-1]
+}
+
+// findSource returns what a key means in the schema, and the position of its column. A key can have
+// had several meanings, of which the first one that has not ended counts.
+func (m *matcher) findSource(key fieldKey) (found *Source, position int) {
+	position = -1
+	for _, i := range m.byKey[key] {
+		for _, s := range m.record.Fields[i].Sources {
+			if !m.owns(s) || s.key() != key || !m.isWithin(s) {
+				continue
+			}
+			if found == nil || (s.Until != 0 && m.versions().precedes(s.Until, found.Until)) {
+				found, position = s, i
+			}
+		}
+	}
+	return found, position
+}
+
+// isWithin reports whether the schema can be one of the versions that have a source.
+func (m *matcher) isWithin(s *Source) bool {
+	isTooEarly := s.IsAdded && m.versions().precedes(m.id, s.Since)
+	return !isTooEarly && m.versions().precedes(m.id, s.Until)
+}
+
+// match returns the position of each field's column, or -1. A field's own name or number counts
+// before its aliases, and those before the name of another field.
+func (m *matcher) match(types map[string]*shape.Type) []int {
+	positions := slices.Repeat([]int{-1}, len(m.declared.Fields))
+	for _, find := range []func(*shape.Field) int{
+		m.findByKey, m.findByAlias, func(f *shape.Field) int { return m.findByName(f, types[f.Name]) },
+	} {
+		for i := range positions {
+			if positions[i] >= 0 {
+				continue
+			}
+			if position := find(&m.declared.Fields[i]); position >= 0 && !m.isClaimed[position] {
+				positions[i], m.isClaimed[position] = position, true
+			}
+		}
+	}
+	return positions
+}
+
+func (m *matcher) findByKey(f *shape.Field) int {
+	_, position := m.findSource(newKey(f.Name, f.Number))
+	return position
+}
+
+// findByAlias also ends the former name.
+func (m *matcher) findByAlias(f *shape.Field) int {
+	for _, alias := range f.Aliases {
+		if s, position := m.findSource(fieldKey{name: alias}); s != nil && !m.isClaimed[position] {
+			s.Until = m.id
+			return position
+		}
+	}
+	return -1
+}
+
+// findByName takes any column of the same family, which is widened if necessary. Another family's
+// field of the same name is a different field, and only shares a column that suits both.
+func (m *matcher) findByName(f *shape.Field, declared *shape.Type) int {
+	second := -1
+	for _, i := range m.byName[f.Name] {
+		if m.isClaimed[i] {
+			continue
+		}
+		c := m.record.Fields[i]
+		want := m.sketchFor(c, declared)
+		isRelated := slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Family == m.family })
+		// A column of 0.8.0 has JSON only for types that need it.
+		isFit := c.takes(want) && (c.findLeaf().Kind == shape.JSON) == (want.findLeaf().Kind == shape.JSON)
+		if isRelated || isFit {
+			if c.isUnclaimed() {
+				c.findLeaf().IsEmpty = want.findLeaf().IsEmpty
+			}
+			return i
+		}
+		if second < 0 && !m.claimsOnly && (c.isUnclaimed() || isPromotion(c, widen(c, want))) {
+			second = i
+		}
+	}
+	return second
+}
+
+// chooseDuplicate returns the position of the column for a field's values. If 0.8.0 has split the
+// field, they continue in the column that it chose, until the table is repaired.
+func (m *matcher) chooseDuplicate(primary int, f *shape.Field, declared *shape.Type) int {
+	takes := func(i int) bool { return m.record.Fields[i].takes(m.sketchFor(m.record.Fields[i], declared)) }
+	if m.record.Fields[primary].Field == f.Name && takes(primary) {
+		return primary
+	}
+	for _, i := range m.byName[f.Name] {
+		if c := m.record.Fields[i]; c.isUnclaimed() && !m.isClaimed[i] && takes(i) {
+			c.Into = primary + 1
+			return i
+		}
+	}
+	for _, i := range m.record.listDuplicates(primary) {
+		if takes(i) && (m.record.Fields[i].Field == f.Name || !takes(primary)) {
+			return i
+		}
+	}
+	return primary
+}
+
+func (m *matcher) findPrimary(position int) int {
+	if into := m.record.Fields[position].Into; into != 0 {
+		return into - 1
+	}
+	return position
+}
+
+// claim records that the column at a position holds a field. It returns the cell of the field's
+// default, for the binding's column.
+func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent any) {
+	c := m.record.Fields[position]
+	m.isClaimed[position], c.IsTypeName = true, c.IsTypeName || f.IsTypeName
+	if f.Default != nil && f.Default() != "" {
+		absent = readWhole(bound, f.Default())
+		if absent != nil && c.Kind == shape.List && bound.kind != shape.List {
+			absent = []any{}
+		}
+	}
+	if m.family < 0 {
+		return absent
+	}
+	isAdded := m.findFirstSource(c, m.family, m.typeName) == nil && !c.isUnclaimed()
+	s, at := m.findSource(newKey(f.Name, f.Number))
+	if at != position {
+		s = m.addSource(position, &Source{Field: f.Name, Number: f.Number})
+	}
+	if m.isNewest() {
+		s.Field = f.Name
+	}
+	if m.versions().precedes(m.id, s.Since) {
+		s.Since, s.Default = m.id, ""
+		if bound.column == c {
+			s.Default = m.limitDefault(formatDefault(c, absent), bound.path)
+		}
+	}
+	m.addAliases(position, f)
+	if isAdded && m.hasEarlierRows && !m.claimsOnly {
+		m.fillEarlierRows(c, s, bound.path)
+	}
+	return absent
+}
+
+func (m *matcher) addSource(position int, s *Source) *Source {
+	c := m.record.Fields[position]
+	s.Family, s.Record, s.isNew = m.family, m.typeName, !m.claimsOnly && !c.isUnclaimed()
+	c.Sources, m.byKey[s.key()] = append(c.Sources, s), append(m.byKey[s.key()], position)
+	return s
+}
+
+func (m *matcher) limitDefault(text, path string) string {
+	if len(text) > maxDefaultBytes {
+		m.say("warning: the default of the field %q exceeds %d bytes, so rows of earlier versions have null instead",
+			path, maxDefaultBytes)
+		return ""
+	}
+	return text
+}
+
+// addAliases lets earlier versions find the column if their records come later.
+func (m *matcher) addAliases(position int, f *shape.Field) {
+	const maxAliases = 16
+	for _, alias := range f.Aliases[:min(len(f.Aliases), maxAliases)] {
+		isDeclared := slices.ContainsFunc(m.declared.Fields, func(f shape.Field) bool { return f.Name == alias })
+		if !isDeclared && len(alias) <= maxNameBytes && !m.isFormerNameKnown(alias, position) {
+			m.addSource(position, &Source{Field: alias, Until: m.id})
+		}
+	}
+}
+
+// isFormerNameKnown reports whether earlier versions have a column for a name, or the column at a
+// position has had it.
+func (m *matcher) isFormerNameKnown(name string, position int) bool {
+	key := fieldKey{name: name}
+	return slices.ContainsFunc(m.byKey[key], func(i int) bool {
+		return i == position || slices.ContainsFunc(m.record.Fields[i].Sources, func(s *Source) bool {
+			return m.owns(s) && s.key() == key && m.versions().precedes(s.Since, m.id)
+		})
+	})
+}
+
+// fillEarlierRows starts a rewrite if an added field is not null in them.
+func (m *matcher) fillEarlierRows(c *Column, added *Source, path string) {
+	switch {
+	case added.Default != "":
+		m.rewrite("adds the field %q with a default", path)
+	case m.versions().HasUndeclared:
+		m.rewrite("adds the field %q, which earlier records can have as an undeclared member", path)
+	default:
+		return
+	}
+	m.makePending(c)
+}
+
+// finish limits the Protobuf numbers that the schema lacks to the versions on one side of it. Those
+// on the other side can give such a number to another field.
+func (m *matcher) finish() {
+	isDeclared := map[int]bool{}
+	for _, f := range m.declared.Fields {
+		isDeclared[f.Number] = true
+	}
+	for _, c := range m.record.Fields {
+		for _, s := range c.Sources {
+			switch {
+			case !m.owns(s) || s.Number == 0 || isDeclared[s.Number]:
+			case m.versions().precedes(m.id, s.Since):
+				s.IsAdded = true
+			case m.isNewest() && s.Until == 0:
+				s.Until = m.id
+			}
+		}
+	}
+}
+
+// followRenames gives each column of a record the newest name of its field.
+func (b *binder) followRenames(record *binding) {
+	for i, c := range record.column.Fields {
+		name := c.findNewestName()
+		if name == c.Field || c.Into != 0 || len(record.column.listDuplicates(i)) > 0 {
+			continue
+		}
+		from, to := joinPath(record.path, c.Field), joinPath(record.path, name)
+		if b.format == Iceberg {
+			b.say("schema %d renames the field %q to %q, and so its column", b.id, from, to)
+			c.Name = ""
+		} else {
+			b.say("schema %d renames the field %q to %q, whose column stays %q", b.id, from, to, c.Name)
+		}
+		c.Field, b.hasChanged = name, true
+	}
+}
+
+// findNewestName returns the name that the field has now. If several record types share the column,
+// it changes only when all of them have renamed the field.
+func (c *Column) findNewestName() string {
+	name, isFound := c.Field, false
+	for _, s := range c.Sources {
+		if s.Until != 0 {
+			continue
+		}
+		if isFound && s.Field != name {
+			return c.Field
+		}
+		name, isFound = s.Field, true
+	}
+	return name
+}

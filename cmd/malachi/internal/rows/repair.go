@@ -1,0 +1,257 @@
+package rows
+
+// This file finds and corrects what 0.8.0 has left wrong in a table.
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json/jsontext"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+)
+
+// ReleasedError ends the `_error` that 0.8.0 gave to a decoded value. It also gave it to valid
+// records with an undeclared member, or with a time that only validation could parse.
+const ReleasedError = "a part of the value fits no column: see _value"
+
+// releasedTypeField is the field in which 0.8.0 has put the name of a row's type.
+const releasedTypeField = "_type"
+
+// FindTypeColumn returns the name of the column that has the type of each row, or "".
+func (m *Mapping) FindTypeColumn() string {
+	for _, c := range m.root.Fields {
+		if c.Field == releasedTypeField && c.Kind == shape.String && !c.IsPending && c.Into == 0 {
+			return c.Name
+		}
+	}
+	return ""
+}
+
+// Learn matches the columns with a schema that stored rows have. typeName is their value in the
+// column of FindTypeColumn. After an error, Err says whether the schema can still come.
+func (c *Converter) Learn(id schema.ID, typeName string) error {
+	s, err := c.decoder.FindSchema(id)
+	if err != nil {
+		return err
+	}
+	message := ""
+	if s.Type == schema.Protobuf {
+		message = cmp.Or(typeName, schema.NameType(s.Schema, nil))
+	}
+	c.bind(s, message)
+	return c.Err()
+}
+
+// ListFaults describes the columns that need a repair, after Learn for the schemas of all rows.
+func (m *Mapping) ListFaults(schemas []schema.ID) (faults []string) {
+	m.linkUnclaimed()
+	m.root.visitRecords("", func(record *Column, prefix string) {
+		holders := m.listHolders(record)
+		for _, c := range record.Fields {
+			switch usurper := m.findUsurper(holders, c); {
+			case c.IsRetired || c.IsPending:
+			case c.Into != 0:
+				faults = append(faults, fmt.Sprintf("the field %q is split into the columns %q and %q",
+					prefix+c.Field, record.Fields[c.Into-1].Name, c.Name))
+			case usurper != nil:
+				faults = append(faults, fmt.Sprintf("the column %q has the field %q, and not the field %q",
+					usurper.Name, prefix+usurper.Field, prefix+c.Field))
+			case m.lacksDefault(record, c, schemas):
+				faults = append(faults, fmt.Sprintf("older rows lack the default of the field %q", prefix+c.Field))
+			}
+		}
+	})
+	return faults
+}
+
+// lacksDefault reports whether a field has a default, and one of the schemas has its record without
+// it.
+func (m *Mapping) lacksDefault(record, c *Column, schemas []schema.ID) bool {
+	return slices.ContainsFunc(c.Sources, func(added *Source) bool {
+		if added.Default == "" || m.findFirstSource(c, added.Family, added.Record) != added {
+			return false
+		}
+		family := m.Families[added.Family]
+		return slices.ContainsFunc(schemas, func(id schema.ID) bool {
+			hasRecord := func(other *Column) bool {
+				s := m.findFirstSource(other, added.Family, added.Record)
+				return s != nil && !family.precedes(id, s.Since)
+			}
+			return slices.Contains(family.Schemas, id) && family.precedes(id, added.Since) &&
+				slices.ContainsFunc(record.Fields, hasRecord)
+		})
+	})
+}
+
+// linkUnclaimed takes the columns of one name for one field, if their schemas are not available.
+func (m *Mapping) linkUnclaimed() {
+	m.root.visitRecords("", func(record *Column, _ string) {
+		first := map[string]int{}
+		for i, c := range record.Fields {
+			switch {
+			case c.Into != 0:
+			case first[c.Field] == 0:
+				first[c.Field] = i + 1
+			case c.isUnclaimed():
+				c.Into = first[c.Field]
+			}
+		}
+	})
+}
+
+// PrepareRepair gives each field one column with the right name, and returns the filler that moves
+// the cells. FinishRewrite must follow.
+func (m *Mapping) PrepareRepair(say func(format string, args ...any)) *Filler {
+	m.linkUnclaimed()
+	m.root.visitRecords("", func(record *Column, _ string) {
+		for position := range record.Fields {
+			for _, duplicate := range record.listDuplicates(position) {
+				m.mergeDuplicate(record, position, duplicate)
+			}
+		}
+		holders := m.listHolders(record)
+		for _, c := range record.Fields {
+			if !c.IsRetired && m.findUsurper(holders, c) != nil {
+				c.Name = ""
+			}
+		}
+	})
+	(&binder{Mapping: m, say: say}).nameColumns()
+	f := m.NewFiller()
+	f.repairs = true
+	return f
+}
+
+// mergeDuplicate retires a duplicate. The field's first column stays if it takes the cells of both.
+func (m *Mapping) mergeDuplicate(record *Column, position, duplicate int) {
+	c, other := record.Fields[position], record.Fields[duplicate]
+	other.IsRetired = true
+	if wider := widen(c, other); wider != c {
+		c = c.withType(wider)
+		m.retire(record, position, c)
+	}
+	m.mergeFields(c.findLeaf(), other.findLeaf())
+	if name := c.findNewestName(); name != c.Field {
+		c.Field, c.Name = name, ""
+	}
+	m.makePending(c)
+}
+
+// mergeFields lets a record take the cells of another.
+func (m *Mapping) mergeFields(record, other *Column) {
+	if record.Kind != shape.Record {
+		return
+	}
+	for _, field := range other.Fields {
+		position := record.findCounterpart(field)
+		if position < 0 {
+			added := field.withType(field)
+			added.Name, added.Into = "", 0
+			record.Fields = append(record.Fields, added)
+			continue
+		}
+		c := record.Fields[position]
+		if wider := widen(c, field); wider != c {
+			c = c.withType(wider)
+			m.retire(record, position, c)
+		}
+		m.mergeFields(c.findLeaf(), field.findLeaf())
+		m.mergeSources(c, field)
+	}
+}
+
+// mergeSources lets a column continue the history of another, which has the later versions.
+func (m *Mapping) mergeSources(c, other *Column) {
+	for _, later := range other.withType(c).Sources {
+		i := slices.IndexFunc(c.Sources, func(s *Source) bool {
+			return s.Family == later.Family && s.Record == later.Record && s.key() == later.key()
+		})
+		if i < 0 {
+			c.Sources = append(c.Sources, later)
+		} else if s := c.Sources[i]; later.Since == 0 || m.Families[s.Family].precedes(s.Since, later.Since) {
+			s.Field, s.Until = later.Field, later.Until
+		}
+	}
+	if name := c.findNewestName(); name != c.Field {
+		c.Field, c.Name = name, ""
+	}
+}
+
+// textFindings say what the JSON of a row with ReleasedError has beyond its cells.
+type textFindings struct {
+	// isExplained means that it has something for which 0.8.0 set a false error.
+	isExplained bool
+	// hasMisfit means that it has a declared field that still does not fit its column.
+	hasMisfit bool
+	// hasDeclared means that it has a member for a column.
+	hasDeclared bool
+}
+
+// prepareText returns the JSON of a row's fields.
+func (*versionFiller) prepareText(text string) []byte {
+	if !strings.HasPrefix(text, "{") {
+		return wrapValue([]byte(text))
+	}
+	return []byte(text)
+}
+
+// noteUndeclared takes the members of a record that have no column.
+func (v *versionFiller) noteUndeclared(members map[string]jsontext.Value) {
+	const unknownFields = "@unknown" // of Protobuf
+	if !v.checksText || len(members) == 0 {
+		return
+	}
+	if v.mapping.root.count() > maxColumns { // they may be declared
+		v.hasMisfit = true
+		return
+	}
+	v.isExplained = v.isExplained || v.family < 0 || v.isOpen() || members[unknownFields] != nil
+	if v.isOpen() {
+		v.mapping.Families[v.family].HasUndeclared = true
+	}
+}
+
+// recoverCell returns the cell for a member that 0.8.0 could not store. It returns nil if 0.8.0 has
+// stored the member, because another engine has then set the cell to null.
+func (v *versionFiller) recoverCell(c *Column, member jsontext.Value) any {
+	if member == nil || member.Kind() == 'n' {
+		return nil
+	}
+	cell, wasRefused := readWhole(v.bindStored(c), string(member)), false
+	switch value := cell.(type) {
+	case nil:
+		v.hasMisfit = true
+	case time.Time:
+		text, _ := jsontext.AppendUnquote(nil, member) // a number gives no text
+		_, err := time.Parse(timeLayouts[c.Kind], string(text))
+		wasRefused = err != nil
+	case float64:
+		wasRefused = math.Abs(value) >= exactIntegers && !bytes.ContainsAny(member, `.eE"`)
+	case Decimal: // the column had only signed or only unsigned integers
+		wasRefused = c.Scale == 0 && (value.Unscaled.Sign() < 0 || !value.Unscaled.IsInt64())
+	}
+	if !wasRefused {
+		return nil
+	}
+	v.isExplained = true
+	return cell
+}
+
+// hasAnyCell is false for a value that was too large for cells.
+func hasAnyCell(cells []any, hasDeclared bool) bool {
+	return !hasDeclared || slices.ContainsFunc(cells, func(cell any) bool { return cell != nil })
+}
+
+// cutReleasedError returns the cell that has only a row's other errors.
+func cutReleasedError(problem string) any {
+	if rest := strings.TrimSuffix(strings.TrimSuffix(problem, ReleasedError), "; "); rest != "" {
+		return rest
+	}
+	return nil
+}
