@@ -485,6 +485,8 @@ func checkFile(path string) error {
 var foreignEnv = regexp.MustCompile(`^(` + strings.Join([]string{
 	// The CLI and tests.
 	`SERVER|PROFILE|ZONE|CLUSTER_ID|KEY|KEY_FILE|ALLOW_PLAINTEXT|MUTATE`,
+	// malachi-iceberg.
+	`CATALOG_(CREDENTIAL|TOKEN)`,
 	// Kubernetes and Docker, for a service named malachi.
 	`(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)`,
 	// Dockerfiles and scripts that install Malachi.

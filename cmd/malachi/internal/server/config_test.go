@@ -3,10 +3,12 @@ package server
 import (
 	"encoding/binary"
 	"errors"
+	"io/fs"
 	"maps"
 	"os"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -137,6 +139,39 @@ func TestOnlyHarmlessForeignVariablesAreIgnored(t *testing.T) {
 	for _, key := range keyNames() {
 		if foreignEnv.MatchString(strings.ToUpper(key)) {
 			t.Errorf("the restart command would omit the setting %s", key)
+		}
+	}
+}
+
+// Other programs can share a shell or a .env file with a broker.
+func TestBrokerAcceptsEveryVariableOfTheManual(t *testing.T) {
+	const root = "../../../../"
+	pages := []string{root + "README.md", root + "sdk/python/README.md", root + "sdk/typescript/README.md"}
+	if err := filepath.WalkDir(root+"docs", func(path string, _ fs.DirEntry, err error) error {
+		if filepath.Ext(path) == ".md" {
+			pages = append(pages, path)
+		}
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	variable, pageOf := regexp.MustCompile(`\bMALACHI_[A-Z0-9_]+`), map[string]string{}
+	for _, page := range pages {
+		text, err := os.ReadFile(page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, name := range variable.FindAllString(string(text), -1) {
+			pageOf[name] = page
+		}
+	}
+	if pageOf["MALACHI_CATALOG_TOKEN"] == "" {
+		t.Fatalf("found %v, want the variables of malachi-iceberg too", slices.Sorted(maps.Keys(pageOf)))
+	}
+	for name, page := range pageOf {
+		var faults exit.Faults
+		if _, err := readEnv([]string{name + "=x"}, keyNames(), &faults); err != nil || len(faults.List) > 0 {
+			t.Errorf("%s names %s: got %v and %q, want it accepted", page, name, err, faults.List)
 		}
 	}
 }
