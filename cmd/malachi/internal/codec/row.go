@@ -137,7 +137,7 @@ func (r *RowEncoder) findColumn(name string) *column {
 	if c := r.columns[name]; c != nil {
 		return c
 	}
-	f := r.findField(name)
+	f := findField(r.record, r.encoder.Type, name)
 	c := &column{key: append([]byte(quote(name)), ':'), field: f.Name}
 	for _, t := range f.Type.ListAlternatives() {
 		switch t.Kind {
@@ -159,18 +159,19 @@ func (r *RowEncoder) findColumn(name string) *column {
 	return c
 }
 
-func (r *RowEncoder) findField(name string) shape.Field {
-	i := slices.IndexFunc(r.record.Fields, func(f shape.Field) bool { return f.Name == name })
-	if i < 0 && r.encoder.Type == schema.Protobuf { // it also takes isPaid for is_paid
-		i = slices.IndexFunc(r.record.Fields, func(f shape.Field) bool {
+// findField returns the member of a record or map that the input calls by a name.
+func findField(record *shape.Type, format schema.Type, name string) shape.Field {
+	i := slices.IndexFunc(record.Fields, func(f shape.Field) bool { return f.Name == name })
+	if i < 0 && format == schema.Protobuf { // it also takes isPaid for is_paid
+		i = slices.IndexFunc(record.Fields, func(f shape.Field) bool {
 			return strings.EqualFold(strings.ReplaceAll(f.Name, "_", ""), name)
 		})
 	}
 	switch {
 	case i >= 0:
-		return r.record.Fields[i]
-	case r.record.Kind == shape.Map:
-		return shape.Field{Name: name, Type: r.record.Items}
+		return record.Fields[i]
+	case record.Kind == shape.Map:
+		return shape.Field{Name: name, Type: record.Items}
 	}
 	return shape.Field{Name: name, Type: &shape.Type{Kind: shape.JSON}}
 }

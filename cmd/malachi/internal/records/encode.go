@@ -27,6 +27,7 @@ type schemaEncoder struct {
 	rawTimes, rawBytes       bool
 	key, value               *codec.Encoder    // set by load; nil without their flag
 	rows                     *codec.RowEncoder // set by expectRows
+	keys                     *codec.KeyReader  // set by expectKeyField
 
 	keyUse, valueUse schemaUse      // of the next record, if it was decoded
 	sources          *codec.Decoder // knows the schemas of decoded records
@@ -182,6 +183,13 @@ func (e *schemaEncoder) expectRows() {
 	}
 }
 
+// expectKeyField makes encode take each key from a field of the encoded value.
+func (e *schemaEncoder) expectKeyField(path string) {
+	if e.encodesValues() && path != "" {
+		e.keys = codec.NewKeyReader(e.value, path)
+	}
+}
+
 // encode replaces the JSON of a line's record. It returns errBlank for a line to ignore.
 func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 	if e == nil {
@@ -199,6 +207,11 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 			return exit.Usage("the value %w", err)
 		}
 		removeHeader(r, schema.ValueHeader)
+		if e.keys != nil {
+			if r.Key, err = e.keys.Read(r.Value, r.Key); err != nil {
+				return err
+			}
+		}
 	}
 	if e.key != nil && r.Key != nil {
 		if r.Key, err = e.keepType(e.key, e.keyUse, r.Key, e.key.EncodeKey); err != nil {

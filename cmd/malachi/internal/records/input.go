@@ -47,6 +47,7 @@ type lineReader interface {
 
 // open returns the reader of the lines for parseLine.
 func (in *input) open(r io.Reader) lineReader {
+	in.schemas.expectKeyField(in.keyField)
 	if in.format == "csv" {
 		in.csv = textinput.NewCSV(r, in.separator, in.keyField)
 		in.csv.Unquoted, in.csv.TimeColumn = in.unquoted, in.timeField
