@@ -32,6 +32,9 @@ type Attempt struct {
 	added     []iceberg.DataFile
 	removed   map[string]bool // by location
 	expired   []int64
+
+	// expiredRefs are removed, as are the branches and tags of expired snapshots.
+	expiredRefs []string
 }
 
 // Begin starts an attempt.

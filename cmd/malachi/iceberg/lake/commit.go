@@ -2,6 +2,7 @@ package lake
 
 import (
 	"context"
+	"slices"
 
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
@@ -47,19 +48,32 @@ func (a *Attempt) prepare(ctx context.Context) (c change, _ error) {
 		table.AssertCurrentSchemaID(a.base.CurrentSchema().ID),
 		table.AssertLastAssignedFieldID(a.base.LastColumnID()),
 	}
-	for name, ref := range a.base.Refs() {
-		if len(a.expired) > 0 && name != table.MainBranch { // it could move to an expired snapshot
-			c.requirements = append(c.requirements, table.AssertRefSnapshotID(name, &ref.SnapshotID))
-		}
-	}
 	c.updates = append(a.listSchemaUpdates(a.schema),
 		table.NewAddSnapshotUpdate(snapshot),
 		a.moveMainBranch(snapshot.SnapshotID),
 		table.NewSetPropertiesUpdate(iceberg.Properties{ledger.Property: state}))
+	a.addExpiry(&c)
+	return c, nil
+}
+
+// addExpiry makes a commit remove the expired branches, tags and snapshots.
+func (a *Attempt) addExpiry(c *change) {
+	if len(a.expired)+len(a.expiredRefs) == 0 {
+		return
+	}
+	for name, ref := range a.base.Refs() {
+		if name == table.MainBranch {
+			continue
+		}
+		// It could move to an expired snapshot, or from an expired one to a young one.
+		c.requirements = append(c.requirements, table.AssertRefSnapshotID(name, &ref.SnapshotID))
+		if slices.Contains(a.expiredRefs, name) || slices.Contains(a.expired, ref.SnapshotID) {
+			c.updates = append(c.updates, table.NewRemoveSnapshotRefUpdate(name))
+		}
+	}
 	for _, id := range a.expired { // older servers take only one in each update
 		c.updates = append(c.updates, table.NewRemoveSnapshotsUpdate([]int64{id}, false))
 	}
-	return c, nil
 }
 
 // moveMainBranch keeps the branch's own settings.

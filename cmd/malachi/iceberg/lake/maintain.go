@@ -39,16 +39,12 @@ func (t *Table) maintain(ctx context.Context, deadline time.Time) (hasMore bool,
 	if hasMore, err = r.merge(ctx, deadline); err != nil {
 		return false, err
 	}
-	// An idle table expires its snapshots together, because each commit adds another.
-	current, history := t.current.CurrentSnapshot(), t.readHistory()
-	isResting := len(r.removed) == 0 && current.Summary != nil && current.Summary.Operation == table.OpReplace &&
-		time.Since(time.UnixMilli(current.TimestampMs)) <= history.MaxAge
-	if t.mayDelete() && !isResting {
-		if err := r.expire(ctx, ledger.PlanExpiry(t.describeSnapshots(), history, time.Now())); err != nil {
-			return false, err
-		}
+	expiry := t.planExpiry(len(r.removed) > 0)
+	r.expiredRefs = expiry.Refs
+	if err := r.expire(ctx, expiry.Snapshots); err != nil {
+		return false, err
 	}
-	if len(r.removed)+len(r.expired) > 0 {
+	if len(r.removed)+len(r.expired)+len(r.expiredRefs) > 0 {
 		if err := r.Commit(ctx); err != nil {
 			return false, err
 		}
@@ -57,6 +53,20 @@ func (t *Table) maintain(ctx context.Context, deadline time.Time) (hasMore bool,
 		return hasMore, nil
 	}
 	return hasMore, t.sweep(ctx)
+}
+
+func (t *Table) planExpiry(hasMerged bool) ledger.Expiry {
+	if !t.mayDelete() {
+		return ledger.Expiry{}
+	}
+	current, history := t.current.CurrentSnapshot(), t.readHistory()
+	expiry := history.PlanExpiry(time.Now())
+	// An idle table expires its snapshots together, because each commit adds another.
+	isIdle := !hasMerged && current.Summary != nil && current.Summary.Operation == table.OpReplace
+	if isIdle && len(expiry.Refs) == 0 && time.Since(time.UnixMilli(current.TimestampMs)) <= history.FindMaxAge() {
+		return ledger.Expiry{}
+	}
+	return expiry
 }
 
 func (r *rewriter) merge(ctx context.Context, deadline time.Time) (hasMore bool, _ error) {

@@ -3,6 +3,8 @@ package lake_test
 import (
 	"flag"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -13,6 +15,7 @@ import (
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
 
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -58,6 +61,88 @@ func TestMaintenanceBoundsTheTableAndThenRests(t *testing.T) {
 		if n := w.store.Calls(memstore.Put) - puts; n > 0 {
 			t.Errorf("an idle topic has caused %d writes", n)
 		}
+	})
+}
+
+// commitEach makes some commits, and returns their snapshots.
+func (w *world) commitEach(keys ...string) (snapshots []int64) {
+	for _, key := range keys {
+		w.write(key)
+		check(w.t, w.sync())
+		snapshots = append(snapshots, w.engine().CurrentSnapshot().SnapshotID)
+	}
+	return snapshots
+}
+
+func TestExpiryObeysTheSettingsOfTheTableAndItsBranches(t *testing.T) {
+	inv.Covers(t, "INV-I3")
+	const day, year = 24 * time.Hour, 365 * 24 * 60 * 60 * 1000
+	property := func(key, value string) func(int64) table.Update {
+		return func(int64) table.Update { return table.NewSetPropertiesUpdate(iceberg.Properties{key: value}) }
+	}
+	branch := func(name string, maxAge int64, minCount int) func(int64) table.Update {
+		return func(head int64) table.Update {
+			return table.NewSetSnapshotRefUpdate(name, head, table.BranchRef, 0, maxAge, minCount)
+		}
+	}
+	for name, c := range map[string]struct {
+		set    func(head int64) table.Update
+		isKept bool
+	}{
+		"nothing":                  {property("comment", "none"), false},
+		"the table's age":          {property(table.MaxSnapshotAgeMsKey, strconv.Itoa(year)), true},
+		"an age of 0":              {property(table.MaxSnapshotAgeMsKey, "0"), false},
+		"an unreadable age":        {property(table.MaxSnapshotAgeMsKey, "30d"), true},
+		"the table's minimum":      {property(table.MinSnapshotsToKeepKey, "1000"), true},
+		"main's age":               {branch(table.MainBranch, year, 0), true},
+		"main's minimum":           {branch(table.MainBranch, 0, 1000), true},
+		"another branch":           {branch("audit", 0, 0), false},
+		"another branch's age":     {branch("audit", year, 0), true},
+		"another branch's minimum": {branch("audit", 0, 1000), true},
+	} {
+		simulate(t, func(t *testing.T, w *world) {
+			snapshots := w.commitEach("a", "b", "c")
+			w.update(c.set(snapshots[2]))
+			synctest.Sleep(6 * day)
+			w.commitEach("d")
+			if isKept := w.engine().SnapshotByID(snapshots[0]) != nil; isKept != c.isKept {
+				t.Errorf("with %s, the first snapshot is kept: %t, want %t", name, isKept, c.isKept)
+			}
+		})
+	}
+}
+
+func TestIdleTableLosesItsExpiredTags(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		snapshot := w.commitEach("a", "b")[0]
+		w.update(
+			table.NewSetPropertiesUpdate(iceberg.Properties{table.MaxRefAgeMsKey: "7200000"}),
+			table.NewSetSnapshotRefUpdate("hour", snapshot, table.TagRef, time.Hour.Milliseconds(), 0, 0),
+			table.NewSetSnapshotRefUpdate("default", snapshot, table.TagRef, 0, 0, 0),
+		)
+		for _, want := range []string{"default hour main", "default main", "main"} {
+			check(t, w.sync())
+			refs := slices.Sorted(maps.Keys(maps.Collect(w.engine().Metadata().Refs())))
+			if got := strings.Join(refs, " "); got != want || w.engine().SnapshotByID(snapshot) == nil {
+				t.Errorf("got the refs %s, want %s, and their snapshot kept", got, want)
+			}
+			synctest.Sleep(61 * time.Minute)
+		}
+	})
+}
+
+func TestExpiredTagDoesNotBlockAnErasure(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.server = &lake.Server{}
+		snapshot := w.commitEach("bob", "anna")[1]
+		w.update(table.NewSetSnapshotRefUpdate("audit", snapshot, table.TagRef, time.Hour.Milliseconds(), 0, 0))
+		w.erase("anna")
+		w.wantObstacle(`by the tag "audit":`)
+		synctest.Sleep(2 * time.Hour)
+		check(t, w.sync())
+		w.wantGone("anna")
+		w.wantRows("bob", "_key")
 	})
 }
 

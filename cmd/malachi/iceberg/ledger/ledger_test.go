@@ -89,21 +89,3 @@ func TestMergesKeepADaySmallAndRewriteLittle(t *testing.T) {
 		}
 	}
 }
-
-func TestExpiryKeepsWhatQueriesAndSettingsNeed(t *testing.T) {
-	now := time.Unix(1_000_000, 0)
-	ago := func(d time.Duration) time.Time { return now.Add(-d) }
-	got := PlanExpiry([]Snapshot{
-		{ID: 1, Rank: 0, Replaced: ago(48 * time.Hour), Refs: []string{"main"}},
-		{ID: 2, Rank: 1, Replaced: ago(48 * time.Hour)},
-		{ID: 3, Rank: 2, Replaced: ago(48 * time.Hour)},
-		{ID: 4, Rank: 99, Replaced: ago(time.Hour)},
-		{ID: 5, Rank: 100, Replaced: ago(time.Minute)},
-		{ID: 6, Rank: 101, Replaced: ago(time.Hour)},
-		{ID: 7, Rank: 102, Replaced: ago(48 * time.Hour), Refs: []string{"tag"}},
-		{ID: 8, Rank: -1, Replaced: ago(time.Hour)},
-	}, History{MaxAge: 24 * time.Hour, MinCount: 2}, now)
-	if !slices.Equal(got, []int64{3, 6}) {
-		t.Errorf("got %v, want [3 6]", got)
-	}
-}
