@@ -31,6 +31,17 @@ type bucketCatalog struct{ root Place }
 // NewBucketCatalog returns a catalog that keeps each table in a directory of root.
 func NewBucketCatalog(root Place) Catalog { return bucketCatalog{root} }
 
+// nameDirectory shortens a table's name that is too long for a directory, and adds a hash. No
+// table's name has a hyphen, so the result cannot be that of a shorter name.
+func nameDirectory(name string) string {
+	if len(name) <= objectstore.MaxElement {
+		return name
+	}
+	sum := sha256.Sum256([]byte(name))
+	suffix := fmt.Sprintf("-%x", sum[:8])
+	return name[:objectstore.MaxElement-len(suffix)] + suffix
+}
+
 func nameVersion(number int64) string { return fmt.Sprintf("metadata/v%d.metadata.json", number) }
 
 // listVersions returns ascending numbers. The listing can be stale.
@@ -52,7 +63,7 @@ func listVersions(ctx context.Context, p Place) (numbers []int64, _ error) {
 }
 
 func (c bucketCatalog) load(ctx context.Context, name string, last hint) (*version, error) {
-	p, err := c.root.enter(name)
+	p, err := c.root.enter(nameDirectory(name))
 	if err != nil {
 		return nil, err
 	}
@@ -128,7 +139,7 @@ func repairHint(ctx context.Context, v *version) error {
 }
 
 func (c bucketCatalog) create(ctx context.Context, name string, d definition) error {
-	p, err := c.root.enter(name)
+	p, err := c.root.enter(nameDirectory(name))
 	if err != nil {
 		return err
 	}
