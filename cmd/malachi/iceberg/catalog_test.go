@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/apache/iceberg-go"
 	"github.com/aws/aws-sdk-go-v2/aws"
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 
@@ -25,11 +26,12 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
+	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
 // gateway checks the credentials for the catalog server, which checks none itself.
 type gateway struct {
-	catalog *httputil.ReverseProxy
+	catalog http.Handler
 	// The next outages requests fail, and the next lostCommits commits lose their responses.
 	outages, lostCommits atomic.Int32
 }
@@ -43,6 +45,8 @@ func (g *gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, `{"access_token":"issued","token_type":"bearer","expires_in":3600}`)
 	case r.Header.Get("Authorization") != "Bearer issued" && !isSigned(r):
 		http.Error(w, `{"error":{"message":"who?","code":401}}`, http.StatusUnauthorized)
+	case r.Header.Get("X-Iceberg-Access-Delegation") != "":
+		http.Error(w, "no credentials to vend", http.StatusBadRequest)
 	case r.URL.Path == "/v1/config":
 		_, _ = io.WriteString(w, `{"defaults":{},"overrides":{"snapshot-loading-mode":"refs"}}`)
 	case r.URL.Query().Get("snapshots") == "refs":
@@ -64,8 +68,8 @@ func isSigned(r *http.Request) bool {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	again, _ := http.NewRequestWithContext(r.Context(), r.Method, "http://"+r.Host+r.RequestURI, bytes.NewReader(body))
 	for name := range strings.SplitSeq(names, ";") {
-		if value := r.Header.Get(name); value != "" {
-			again.Header.Set(name, value)
+		for _, value := range r.Header.Values(name) {
+			again.Header.Add(name, value)
 		}
 	}
 	at, _ := time.Parse("20060102T150405Z", r.Header.Get("X-Amz-Date"))
@@ -131,4 +135,55 @@ func TestRESTCatalog(t *testing.T) {
 
 	f.want(exit.Conflict, "not below", "sync", "orders", "--catalog", front.URL, "--to", t.TempDir())
 	f.want(exit.Conflict, "already has other files", "sync", "orders", "--to", filepath.Join(f.lake, "malachi"))
+}
+
+func TestCatalogsRefusalsHaveTheirExitCodes(t *testing.T) {
+	front := httptest.NewServer(&gateway{catalog: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			http.Error(w, "the location is taken", http.StatusConflict)
+		} else {
+			http.NotFound(w, r)
+		}
+	})})
+	defer front.Close()
+	f := newFixture(t)
+	f.malachi("", "topic", "create", "orders")
+	f.env = []string{"AWS_ACCESS_KEY_ID=id", "AWS_SECRET_ACCESS_KEY=right", "AWS_REGION=eu-west-1"}
+	where := []string{"--catalog", front.URL, "--to", f.lake, "--sigv4", "glue"}
+	f.want(exit.Conflict, "the location is taken", append([]string{"sync", "order*"}, where...)...)
+	f.want(exit.NotFound, "the table does not exist", append([]string{"erase", "orders"}, where...)...)
+	f.want(exit.NotFound, "the table does not exist", "erase", "orders", "--to", f.lake)
+}
+
+func TestBucketIsReachedAsTheCatalogSays(t *testing.T) {
+	var last atomic.Pointer[http.Request]
+	store := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		last.Store(r)
+		w.WriteHeader(http.StatusNotFound)
+	}))
+	defer store.Close()
+	t.Setenv("AWS_ACCESS_KEY_ID", "id")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+	t.Setenv("AWS_REGION", "us-east-1")
+	t.Setenv("AWS_ENDPOINT_URL", store.URL+"/default")
+	var d destination
+	defer d.close()
+	endpoint := strings.Replace(store.URL, "127.0.0.1", "localhost", 1) + "/" // an address implies the path style
+	for _, key := range []string{"s3.region", "client.region"} {
+		config := iceberg.Properties{"s3.endpoint": endpoint, "s3.path-style-access": "true", key: "eu-north-1"}
+		place, err := d.openLocation(t.Context(), "s3://lake/orders", config)
+		check(t, err)
+		if _, _, err := place.Bucket.Get(t.Context(), "file", objectstore.Whole); last.Load() == nil {
+			t.Fatalf("got %v, want a request to the endpoint", err)
+		}
+		r := last.Swap(nil)
+		signature := r.Header.Get("Authorization")
+		if r.URL.Path != "/lake/orders/file" || !strings.Contains(signature, "/eu-north-1/") {
+			t.Errorf("got %s with %s, want /lake/orders/file in eu-north-1", r.URL, signature)
+		}
+	}
+	_, err := d.openLocation(t.Context(), "s3://lake/orders", iceberg.Properties{"s3.endpoint": "localhost"})
+	if err == nil || !strings.Contains(err.Error(), "--to") {
+		t.Errorf("an endpoint without a scheme: got %v, want the advice to pass --to", err)
+	}
 }

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/catalog/rest"
 	"github.com/spf13/cobra"
 
@@ -24,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -138,9 +140,11 @@ func findRegion(raw string) string {
 	return ""
 }
 
-// openLocation opens a place that a catalog has chosen, with the default options of its store. The
-// tables of a bucket share its connections.
-func (d *destination) openLocation(ctx context.Context, location string) (lake.Place, error) {
+// openLocation opens a place that a catalog has chosen. The tables of a bucket share its
+// connections.
+func (d *destination) openLocation(
+	ctx context.Context, location string, config iceberg.Properties,
+) (lake.Place, error) {
 	scheme, rest, _ := strings.Cut(location, "://")
 	if scheme != "s3" && scheme != "gs" {
 		return lake.Place{}, fmt.Errorf(
@@ -150,12 +154,35 @@ func (d *destination) openLocation(ctx context.Context, location string) (lake.P
 		)
 	}
 	bucket, prefix, _ := strings.Cut(rest, "/")
-	p, err := d.openPlace(ctx, scheme+"://"+bucket)
+	address := url.URL{Scheme: scheme, Host: bucket}
+	if scheme == "s3" {
+		address.RawQuery = listS3Options(config).Encode()
+	}
+	p, err := d.openPlace(ctx, address.String())
 	if err == nil && prefix != "" {
 		p.Bucket, err = objectstore.WithPrefix(p.Bucket, prefix)
 	}
+	if errors.Is(err, objectstore.ErrInvalid) {
+		return p, fmt.Errorf("the catalog's location or settings for the table cannot be used: %w: "+
+			"correct them, or pass a bucket URL in --to", err)
+	}
 	p.Location = location
 	return p, err
+}
+
+// listS3Options turns a catalog's configuration for a table into the options of a bucket URL.
+func listS3Options(config iceberg.Properties) url.Values {
+	options := url.Values{}
+	if endpoint := config["s3.endpoint"]; endpoint != "" {
+		options.Set("endpoint", endpoint)
+	}
+	if region := cmp.Or(config["s3.region"], config["client.region"]); region != "" {
+		options.Set("region", region)
+	}
+	if strings.EqualFold(config["s3.path-style-access"], "true") {
+		options.Set("path_style", "true")
+	}
+	return options
 }
 
 func (d *destination) openPlace(ctx context.Context, raw string) (p lake.Place, _ error) {
@@ -228,7 +255,10 @@ func explain(server string, err error) error {
 	call, _ := errors.AsType[*client.Error](err)
 	switch {
 	case errors.Is(err, lake.ErrNoTable):
-		return fmt.Errorf("%w: check the topic's name and the destination", err)
+		return fmt.Errorf("%w: check the topic's name and the destination: %w", err, exit.ErrNothingHere)
+	case errors.Is(err, lake.ErrCatalogConflict):
+		return fmt.Errorf("%w: no one else has created or changed the table, so resolve that in the catalog: %w",
+			err, storage.ErrConflict)
 	case errors.Is(err, lake.ErrCatalogDenied):
 		return fmt.Errorf("%w: check %s, %s or the AWS credentials, and their permissions in the catalog: %w",
 			err, credentialVariable, tokenVariable, exit.ErrDenied)

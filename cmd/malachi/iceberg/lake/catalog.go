@@ -4,12 +4,10 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
-	"fmt"
 
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
 
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -17,9 +15,12 @@ var (
 	// ErrChanged means that someone else has committed first. Load the table, and start again.
 	ErrChanged = errors.New("someone else has changed the table meanwhile")
 	// ErrNoTable means that the table does not exist.
-	ErrNoTable = fmt.Errorf("the table does not exist: %w", storage.ErrTopicNotFound)
+	ErrNoTable = errors.New("the table does not exist")
 	// ErrCatalogDenied means that a catalog has refused the credentials or the request.
 	ErrCatalogDenied = errors.New("the catalog has denied the request")
+	// ErrCatalogConflict means that a catalog has reported a conflict, although no one else has
+	// created or changed the table.
+	ErrCatalogConflict = errors.New("the catalog reports a conflict")
 
 	errCatalogDown = errors.New("the catalog is unavailable")
 )

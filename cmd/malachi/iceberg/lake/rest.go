@@ -1,9 +1,8 @@
 package lake
 
 import (
-	"bytes"
+	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -12,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/catalog"
 	"github.com/apache/iceberg-go/catalog/rest"
 	"github.com/apache/iceberg-go/table"
@@ -20,11 +20,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 )
 
-const (
-	// catalogTimeout limits one call of a catalog, with the requests for its token.
-	catalogTimeout = time.Minute
-	maxConfigBytes = 1 << 20
-)
+// catalogTimeout limits one call of a catalog, with the requests for its token.
+const catalogTimeout = time.Minute
 
 // RESTConfig describes a catalog server.
 type RESTConfig struct {
@@ -33,9 +30,9 @@ type RESTConfig struct {
 	Options   []rest.Option
 	Transport http.RoundTripper
 	// Root, if it has a bucket, holds the files of all tables. Otherwise the catalog chooses their
-	// locations, and OpenPlace opens those.
+	// locations, and OpenPlace opens those, with the catalog's configuration for the table.
 	Root      Place
-	OpenPlace func(ctx context.Context, location string) (Place, error)
+	OpenPlace func(ctx context.Context, location string, config iceberg.Properties) (Place, error)
 }
 
 type restCatalog struct {
@@ -54,16 +51,20 @@ func (c *restCatalog) identify(name string) table.Identifier {
 }
 
 // call makes some requests, and gives their error a kind.
-func (c *restCatalog) call(ctx context.Context, requests func(context.Context, *rest.Catalog) error) (err error) {
+func (c *restCatalog) call(ctx context.Context, requests func(context.Context, *rest.Catalog) error) error {
+	err := c.callOnce(ctx, requests)
+	// A catalog can forget a token before it expires, for example in a restart. The refused request
+	// has had no effect, and the next client gets a new token.
+	if errors.Is(err, rest.ErrUnauthorized) || errors.Is(err, rest.ErrAuthorizationExpired) {
+		return c.callOnce(ctx, requests)
+	}
+	return err
+}
+
+func (c *restCatalog) callOnce(ctx context.Context, requests func(context.Context, *rest.Catalog) error) error {
 	limited, cancel := context.WithTimeout(ctx, catalogTimeout)
 	defer cancel()
-	client := c.client.Load()
-	if client == nil {
-		options := append([]rest.Option{rest.WithCustomTransport(outageFinder{c.cfg.Transport})}, c.cfg.Options...)
-		if client, err = rest.NewCatalog(limited, "malachi", c.cfg.URL, options...); err == nil {
-			c.client.Store(client)
-		}
-	}
+	client, err := c.connect(limited)
 	if err == nil {
 		err = requests(limited, client)
 	}
@@ -75,13 +76,14 @@ func (c *restCatalog) call(ctx context.Context, requests func(context.Context, *
 		return fmt.Errorf("%w for a token: %w", errCatalogDown, err)
 	case limited.Err() != nil, errors.Is(err, io.ErrUnexpectedEOF):
 		return fmt.Errorf("%w: %w", errCatalogDown, err)
-	case errors.Is(err, table.ErrCommitFailed):
-		return ErrChanged
+	case errors.Is(err, table.ErrCommitFailed), errors.Is(err, catalog.ErrTableAlreadyExists),
+		errors.Is(err, catalog.ErrNamespaceAlreadyExists):
+		return fmt.Errorf("%w: %w", ErrCatalogConflict, err)
 	case errors.Is(err, catalog.ErrNoSuchTable):
 		return ErrNoTable
 	case isTokenRefused, errors.Is(err, rest.ErrOAuthError), errors.Is(err, rest.ErrForbidden),
 		errors.Is(err, rest.ErrUnauthorized), errors.Is(err, rest.ErrAuthorizationExpired):
-		c.client.Store(nil) // the catalog may have forgotten a token that has not expired yet
+		c.client.Store(nil) // with its token
 		return fmt.Errorf("%w: %w", ErrCatalogDenied, err)
 	case client == nil:
 		return fmt.Errorf("get the catalog's configuration: %w: check --catalog and --warehouse", err)
@@ -89,62 +91,48 @@ func (c *restCatalog) call(ctx context.Context, requests func(context.Context, *
 	return fmt.Errorf("catalog: %w", err)
 }
 
-// outageFinder marks the failures that are worth a retry. The library hides their status.
-type outageFinder struct{ next http.RoundTripper }
-
-func (o outageFinder) RoundTrip(r *http.Request) (*http.Response, error) {
-	response, err := o.next.RoundTrip(r)
-	if _, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err); isUntrusted {
-		return nil, fmt.Errorf("%w: name its CA in SSL_CERT_FILE", err)
+// connect returns the client of an earlier call, or a new one.
+func (c *restCatalog) connect(ctx context.Context) (*rest.Catalog, error) {
+	if client := c.client.Load(); client != nil {
+		return client, nil
 	}
+	options := append([]rest.Option{
+		rest.WithCustomTransport(&catalogTransport{next: c.cfg.Transport}),
+		rest.WithHeaders(map[string]string{delegationHeader: ""}), // the writer has credentials of its own
+	}, c.cfg.Options...)
+	client, err := rest.NewCatalog(ctx, "malachi", c.cfg.URL, options...)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", errCatalogDown, err)
+		return nil, err
 	}
-	status := response.StatusCode
-	isServerError := status >= http.StatusInternalServerError && status != http.StatusNotImplemented
-	if status == http.StatusOK && strings.HasSuffix(r.URL.Path, "/v1/config") {
-		return response, dropLoadingMode(response)
-	}
-	if !isServerError && status != http.StatusTooManyRequests && status != http.StatusRequestTimeout {
-		return response, nil
-	}
-	defer func() { _ = response.Body.Close() }()              // the status is enough
-	text, _ := io.ReadAll(io.LimitReader(response.Body, 300)) // likewise
-	return nil, fmt.Errorf("%w: %s: %s", errCatalogDown, response.Status, bytes.TrimSpace(text))
+	c.client.Store(client)
+	return client, nil
 }
 
-// dropLoadingMode hides a setting with which a catalog can make the library load only some
-// snapshots. A sweep would delete the files of the others (INV-I3).
-func dropLoadingMode(config *http.Response) error {
-	text, err := io.ReadAll(io.LimitReader(config.Body, maxConfigBytes))
-	if err = errors.Join(err, config.Body.Close()); err != nil {
-		return fmt.Errorf("%w: %w", errCatalogDown, err)
-	}
-	text = bytes.ReplaceAll(text, []byte(`"snapshot-loading-mode"`), []byte(`"ignored-loading-mode"`))
-	config.Body, config.ContentLength = io.NopCloser(bytes.NewReader(text)), int64(len(text))
-	return nil
+func (c *restCatalog) loadTable(ctx context.Context, name string) (t *table.Table, _ error) {
+	err := c.call(ctx, func(ctx context.Context, client *rest.Catalog) (err error) {
+		t, err = client.LoadTable(ctx, c.identify(name))
+		return err
+	})
+	return t, err
 }
 
 func (c *restCatalog) load(ctx context.Context, name string, _ hint) (*version, error) {
-	var t *table.Table
-	if err := c.call(ctx, func(ctx context.Context, client *rest.Catalog) (err error) {
-		t, err = client.LoadTable(ctx, c.identify(name))
-		return err
-	}); err != nil {
+	config := iceberg.Properties{}
+	t, err := c.loadTable(collectTableConfig(ctx, config), name)
+	if err != nil {
 		return nil, err
 	}
 	v := &version{Metadata: t.Metadata(), file: t.MetadataLocation()}
 	if t.Properties()[ledger.Property] == "" { // it belongs to someone else, which the caller reports
 		return v, nil
 	}
-	var err error
-	v.place, err = c.findPlace(ctx, t.Location())
+	v.place, err = c.findPlace(ctx, t.Location(), config)
 	return v, err
 }
 
-func (c *restCatalog) findPlace(ctx context.Context, location string) (Place, error) {
+func (c *restCatalog) findPlace(ctx context.Context, location string, config iceberg.Properties) (Place, error) {
 	if c.cfg.Root.Bucket == nil {
-		return c.cfg.OpenPlace(ctx, normalizeLocation(location))
+		return c.cfg.OpenPlace(ctx, normalizeLocation(location), config)
 	}
 	directory, isInside := c.cfg.Root.findKey(location)
 	if !isInside {
@@ -157,29 +145,53 @@ func (c *restCatalog) findPlace(ctx context.Context, location string) (Place, er
 func (c *restCatalog) create(ctx context.Context, name string, d definition) error {
 	options := []catalog.CreateTableOpt{catalog.WithPartitionSpec(d.spec), catalog.WithProperties(d.properties)}
 	if c.cfg.Root.Bucket != nil {
-		options = append(options, catalog.WithLocation(c.cfg.Root.locate(strings.Join(c.identify(name), "/"))))
+		directory := strings.Join(c.identify(nameDirectory(name)), "/")
+		options = append(options, catalog.WithLocation(c.cfg.Root.locate(directory)))
 	}
-	return c.call(ctx, func(ctx context.Context, client *rest.Catalog) error {
+	refusal := c.call(ctx, func(ctx context.Context, client *rest.Catalog) error {
 		_, err := client.CreateTable(ctx, c.identify(name), d.schema, options...)
-		if errors.Is(err, catalog.ErrNoSuchNamespace) { // only now, because it needs a permission of its own
-			err = client.CreateNamespace(ctx, c.namespace, nil)
-			if err == nil || errors.Is(err, catalog.ErrNamespaceAlreadyExists) {
-				_, err = client.CreateTable(ctx, c.identify(name), d.schema, options...)
-			}
+		if !errors.Is(err, catalog.ErrNoSuchNamespace) {
+			return err
 		}
-		if errors.Is(err, catalog.ErrTableAlreadyExists) {
-			return nil
+		namespaceErr := client.CreateNamespace(ctx, c.namespace, nil) // only now, because it needs a permission
+		if namespaceErr != nil && !errors.Is(namespaceErr, catalog.ErrNamespaceAlreadyExists) {
+			return namespaceErr
+		}
+		_, err = client.CreateTable(ctx, c.identify(name), d.schema, options...)
+		if errors.Is(err, catalog.ErrNoSuchNamespace) {
+			return cmp.Or(namespaceErr, err) // a conflict did not mean that the namespace exists
 		}
 		return err
 	})
+	if !errors.Is(refusal, ErrCatalogConflict) {
+		return refusal
+	}
+	// A conflict can have other reasons than a faster writer, such as a location that is taken.
+	_, err := c.loadTable(ctx, name)
+	if errors.Is(err, ErrNoTable) {
+		return refusal
+	}
+	return err
 }
 
 func (c *restCatalog) commit(ctx context.Context, name string, base *version, ch change) (*version, error) {
 	next := &version{place: base.place}
-	return next, c.call(ctx, func(ctx context.Context, client *rest.Catalog) (err error) {
+	refusal := c.call(ctx, func(ctx context.Context, client *rest.Catalog) (err error) {
 		next.Metadata, next.file, err = client.CommitTable(ctx, c.identify(name), ch.requirements, ch.updates)
 		return err
 	})
+	if !errors.Is(refusal, ErrCatalogConflict) {
+		return next, refusal
+	}
+	// ErrChanged is retried without a message, so it needs the proof of a new version.
+	current, err := c.loadTable(ctx, name)
+	switch {
+	case err != nil:
+		return nil, err
+	case current.MetadataLocation() != base.file:
+		return nil, ErrChanged
+	}
+	return nil, refusal
 }
 
 // tidy leaves the metadata files to the server, which has written them. A property of the table

@@ -178,11 +178,17 @@ func (w *Writer) findNext() (next *entry) {
 // no other can appear.
 func (w *Writer) hasEnded() bool {
 	for _, e := range w.tables {
-		if !e.isFinished && !(w.cfg.Follow && needsRepair(e.failure)) {
+		if !e.isFinished && !w.canEndFollower(e.failure) {
 			return false
 		}
 	}
 	return !w.cfg.Follow || !w.hasWildcards()
+}
+
+// canEndFollower reports whether a follower ends if all its tables have such a failure. A catalog's
+// conflict can pass, for example once the catalog has purged a dropped table.
+func (w *Writer) canEndFollower(err error) bool {
+	return w.cfg.Follow && !w.hasWildcards() && needsRepair(err) && !errors.Is(err, lake.ErrCatalogConflict)
 }
 
 func (w *Writer) joinFailures() error {
@@ -239,7 +245,19 @@ func (w *Writer) attend(ctx context.Context, e *entry) {
 	e.isFinished = !w.cfg.Follow && (needsRepair(err) || isOutOfPatience)
 	e.failure = err
 	if !isContended && !e.isFinished && e.reminder.isDue(exit.Code(err)) {
-		w.deps.Say("topic %s: %s; retrying", e.topic, exit.Message(w.deps.Explain(err)))
+		w.reportFailure(e)
+	}
+}
+
+// reportFailure announces a retry only if the failure cannot end the run. The only topic of a run
+// that ends needs no line, because Run returns its failure.
+func (w *Writer) reportFailure(e *entry) {
+	text := exit.Message(w.deps.Explain(e.failure))
+	switch {
+	case !w.canEndFollower(e.failure):
+		w.deps.Say("topic %s: %s; retrying", e.topic, text)
+	case len(w.cfg.Topics.ListLiterals()) > 1:
+		w.deps.Say("topic %s: %s", e.topic, text)
 	}
 }
 
