@@ -167,7 +167,7 @@ func (c columnComparer) canHold(column *foundColumn, field *wantedColumn, siblin
 	}
 	name := field.findNewestName()
 	needsExactName := readableName.MatchString(name) && !field.sharesName(name, siblings)
-	return !needsExactName && strings.Contains(column.Doc, name)
+	return !needsExactName && strings.Contains(column.Doc, `"`+name+`"`)
 }
 
 // listFirstNames returns the names that an export can have seen first.
