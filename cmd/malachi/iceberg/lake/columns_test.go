@@ -115,14 +115,14 @@ var evolutions = []evolution{{
 }, {
 	"logical types, bytes and unions", schema.Avro,
 	[][]string{{
-		avroRecord(`{"name":"at","type":"long"},{"name":"s","type":"string"},{"name":"u","type":"string"}`),
-		`{"at":1000,"s":"a","u":"x"}`,
+		avroRecord(`{"name":"at","type":"long"},{"name":"s","type":"string"},{"name":"u","type":"int"}`),
+		`{"at":1000,"s":"a","u":7}`,
 	}, {
 		avroRecord(`{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},{"name":"s","type":"bytes"},` +
 			`{"name":"u","type":["string","int"]}`),
 		`{"at":2000,"s":"/w==","u":3}`,
 	}},
-	"at timestamptz, s binary, u string", `1970-01-01T00:00:01Z YQ== "x"; 1970-01-01T00:00:02Z /w== 3`,
+	"at timestamptz, s binary, u string", `1970-01-01T00:00:01Z YQ== 7; 1970-01-01T00:00:02Z /w== 3`,
 }, {
 	"a default for one record of a union", schema.Avro,
 	[][]string{
@@ -157,6 +157,15 @@ var evolutions = []evolution{{
 		{proto(`message M { optional int32 young = 1; optional int32 n = 2; }`), `{"young":2}`},
 	},
 	"", "",
+}, {
+	"a field that returns", schema.Avro,
+	[][]string{
+		{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int"}`), `{"z":0,"n":1}`},
+		{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
+		{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int","default":7}`), `{"z":0,"n":3}`},
+		{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
+	},
+	"z long, n long", "0 1; 0 7; 0 3; 0 (null)",
 }, {
 	"a member that is declared later", schema.JSON,
 	[][]string{
@@ -296,7 +305,7 @@ func TestTypeCanChangeAgainDuringARewrite(t *testing.T) {
 		check(t, w.load().Rewrite(t.Context(), time.Time{}))
 		w.writeValues(schema.Avro, avroRecord(`{"name":"cost","aliases":["price"],"type":["double","string"]}`), `{"cost":"free"}`)
 		w.syncSubject()
-		w.wantFields("cost string", `10; 10; 0.5; "free"`)
+		w.wantFields("cost string", `10; 10; 0.5; free`)
 	})
 }
 

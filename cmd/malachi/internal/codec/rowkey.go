@@ -22,7 +22,7 @@ type KeyReader struct {
 // keyField is a field as decoded values have it.
 type keyField struct {
 	path   string
-	absent string // see shape.Field
+	absent string // see shape.Field.Default
 }
 
 // NewKeyReader returns a reader for the values of an encoder. path is as in textinput.KeyField.
@@ -87,6 +87,10 @@ func (k *KeyReader) describeField(payload []byte) keyField {
 		field = findField(field.Type, schema.Protobuf, name)
 		names[i] = field.Name
 	}
-	k.fields[message] = keyField{path: strings.Join(names, "."), absent: field.Absent}
-	return k.fields[message]
+	described := keyField{path: strings.Join(names, ".")}
+	if field.Default != nil {
+		described.absent = field.Default()
+	}
+	k.fields[message] = described
+	return described
 }

@@ -77,7 +77,7 @@ func (r *cellReader) read(b *binding) any {
 		_ = r.in.SkipValue()
 		return nil
 	case r.size > maxValueBytes:
-	case to == shape.JSON:
+	case to == shape.JSON, to == shape.String && b.kind != shape.String && (next == '{' || next == '['):
 		text, _ := r.in.ReadValue()
 		r.size += 2 * len(text)
 		return string(text)

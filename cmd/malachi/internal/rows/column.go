@@ -46,6 +46,8 @@ type Column struct {
 
 	// isNew means that no row has the column yet, so it can change freely.
 	isNew bool
+	// isRenamed means that the schema which is being bound has renamed the field of an export.
+	isRenamed bool
 }
 
 var leafKinds = []shape.Kind{
@@ -115,6 +117,21 @@ func (c *Column) visitRecords(prefix string, visit func(record *Column, prefix s
 
 // isUnclaimed reports whether 0.8.0 has made the column, and no schema has been matched with it.
 func (c *Column) isUnclaimed() bool { return len(c.Sources) == 0 && c.Into == 0 && !c.isNew }
+
+// isRemoved reports whether the newest versions all lack the column's field.
+func (c *Column) isRemoved() bool {
+	return len(c.Sources) > 0 && !slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Until == 0 })
+}
+
+// listSources returns the sources that a record type has in the versions that were met.
+func (c *Column) listSources(family int, record string) (sources []*Source) {
+	for _, s := range c.Sources {
+		if s.Family == family && s.Record == record && s.Since != 0 {
+			sources = append(sources, s)
+		}
+	}
+	return sources
+}
 
 // listDuplicates returns the positions of the columns into which 0.8.0 has split a record's field.
 func (c *Column) listDuplicates(position int) (duplicates []int) {

@@ -286,8 +286,8 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 		name = known[0]
 	}
 	for i, field := range c.Fields {
-		s := v.mapping.findFirstSource(field, v.family, name)
-		if s == nil || field.Into != 0 || !v.mapping.Families[v.family].precedes(v.id, s.Since) {
+		s := v.findLacking(field, name)
+		if s == nil {
 			continue
 		}
 		a := addedField{position: i, source: s}
@@ -298,6 +298,35 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 	}
 	v.plans[t] = added
 	return added
+}
+
+// findLacking returns the source of a column that can have a cell, although the version's record type
+// lacks its field. It returns nil for any other column.
+func (v *versionFiller) findLacking(c *Column, typeName string) *Source {
+	family, sources := v.mapping.Families[v.family], c.listSources(v.family, typeName)
+	if c.Into != 0 || len(sources) == 0 || family.hasField(sources, v.id) {
+		return nil
+	}
+	added := family.findAddition(sources, v.id)
+	switch {
+	case !v.isOpen() && (added == nil || added.Default == ""):
+		return nil
+	case added == nil: // it was removed, but a record can still have the member
+		return &Source{Field: c.Field}
+	}
+	return added
+}
+
+// hasWork reports whether a new row of the version can lack a cell.
+func (v *versionFiller) hasWork() (hasWork bool) {
+	v.mapping.root.visitRecords("", func(record *Column, _ string) {
+		for _, name := range v.mapping.listRecordTypes(record, v.family) {
+			hasWork = hasWork || slices.ContainsFunc(record.Fields, func(c *Column) bool {
+				return v.findLacking(c, name) != nil
+			})
+		}
+	})
+	return hasWork
 }
 
 func (v *versionFiller) bindStored(c *Column) *binding {

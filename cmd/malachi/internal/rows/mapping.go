@@ -37,6 +37,35 @@ func (f *Family) precedes(a, b schema.ID) bool {
 	return b == 0 || (a != 0 && slices.Index(f.Schemas, a) < slices.Index(f.Schemas, b))
 }
 
+// findNeighbor returns the version before one for the step -1, and the version after it for 1. It
+// returns 0 if there is none.
+func (f *Family) findNeighbor(id schema.ID, step int) schema.ID {
+	if i := slices.Index(f.Schemas, id) + step; i >= 0 && i < len(f.Schemas) {
+		return f.Schemas[i]
+	}
+	return 0
+}
+
+// hasField reports whether a version has one of the sources of a column.
+func (f *Family) hasField(sources []*Source, id schema.ID) bool {
+	return id != 0 && slices.ContainsFunc(sources, func(s *Source) bool {
+		return !f.precedes(id, s.Since) && f.precedes(id, s.Until)
+	})
+}
+
+// findAddition returns the next of a column's sources after a version that has none of them, or nil.
+func (f *Family) findAddition(sources []*Source, id schema.ID) (next *Source) {
+	if f.hasField(sources, id) {
+		return nil
+	}
+	for _, s := range sources {
+		if f.precedes(id, s.Since) && (next == nil || f.precedes(s.Since, next.Since)) {
+			next = s
+		}
+	}
+	return next
+}
+
 // Source is a field of one record type of a family.
 type Source struct {
 	// Family is a position in Mapping.Families.
@@ -47,12 +76,12 @@ type Source struct {
 	// Number identifies a Protobuf field. Any other field is identified by its name.
 	Number int `json:"number,omitempty"`
 	// Since is the earliest version that is known to have the field, or 0 if only an alias names it.
-	// Until, if not 0, is the version from which its name or number means another field.
+	// Until, if not 0, is the first later version that lacks its name or number.
 	Since schema.ID `json:"since,omitempty"`
 	Until schema.ID `json:"until,omitempty"`
-	// IsAdded means that the version before Since is known to lack the number.
+	// IsAdded means that the version before Since is known to lack it.
 	IsAdded bool `json:"added,omitempty"`
-	// Default is the JSON of the cell that versions before Since have.
+	// Default is the JSON of the cell in the versions before Since that lack the field.
 	Default string `json:"default,omitempty"`
 
 	// isNew means that no row has the field yet.
@@ -88,17 +117,6 @@ func (m *Mapping) FinishRewrite() {
 		}
 	})
 	m.hasNewRewrite = false
-}
-
-// findFirstSource returns the source with which a record type has got the column, or nil.
-func (m *Mapping) findFirstSource(c *Column, family int, record string) (first *Source) {
-	for _, s := range c.Sources {
-		isOfType := s.Family == family && s.Record == record && s.Since != 0
-		if isOfType && (first == nil || m.Families[family].precedes(s.Since, first.Since)) {
-			first = s
-		}
-	}
-	return first
 }
 
 // listRecordTypes returns the types that a family has in a record column, earliest version first.

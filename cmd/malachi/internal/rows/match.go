@@ -81,11 +81,11 @@ func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType boo
 
 func (m *matcher) owns(s *Source) bool { return s.Family == m.family && s.Record == m.typeName }
 
+func (m *matcher) listOwn(c *Column) []*Source { return c.listSources(m.family, m.typeName) }
+
 func (b *binder) versions() *Family { return b.Families[b.family] }
 
-func (b *binder) isNewest() bool {
-	return b.family >= 0 && b.id == b.versions().Schemas[len(b.versions().Schemas)-1]
-}
+func (b *binder) isNewest() bool { return b.versions().findNeighbor(b.id, 1) == 0 }
 
 // findSource returns what a key means in the schema, and the position of its column. A key can have
 // had several meanings, of which the first one that has not ended counts.
@@ -141,6 +141,11 @@ func (m *matcher) findByAlias(f *shape.Field) int {
 			s.Until = m.id
 			return position
 		}
+		for _, position := range m.byKey[fieldKey{name: alias}] {
+			if !m.isClaimed[position] && m.record.Fields[position].isRemoved() {
+				return position
+			}
+		}
 	}
 	return -1
 }
@@ -156,9 +161,7 @@ func (m *matcher) findByName(f *shape.Field, declared *shape.Type) int {
 		c := m.record.Fields[i]
 		want := m.sketchFor(c, declared)
 		isRelated := slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Family == m.family })
-		// A column of 0.8.0 has JSON only for types that need it.
-		isFit := c.takes(want) && (c.findLeaf().Kind == shape.JSON) == (want.findLeaf().Kind == shape.JSON)
-		if isRelated || isFit {
+		if isRelated || c.suits(want) {
 			if c.isUnclaimed() {
 				c.findLeaf().IsEmpty = want.findLeaf().IsEmpty
 			}
@@ -213,15 +216,18 @@ func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent an
 	if m.family < 0 {
 		return absent
 	}
-	isAdded := m.findFirstSource(c, m.family, m.typeName) == nil && !c.isUnclaimed()
+	versions := m.versions()
 	s, at := m.findSource(newKey(f.Name, f.Number))
+	isAdded := false
 	if at != position {
-		s = m.addSource(position, &Source{Field: f.Name, Number: f.Number})
+		isAdded = !c.isUnclaimed() && !versions.hasField(m.listOwn(c), versions.findNeighbor(m.id, -1))
+		// The next version was matched before, if there is one, and so lacks this name or number.
+		s = m.addSource(position, &Source{Field: f.Name, Number: f.Number, Until: versions.findNeighbor(m.id, 1)})
 	}
 	if m.isNewest() {
 		s.Field = f.Name
 	}
-	if m.versions().precedes(m.id, s.Since) {
+	if versions.precedes(m.id, s.Since) {
 		s.Since, s.Default = m.id, ""
 		if bound.column == c {
 			s.Default = m.limitDefault(formatDefault(c, absent), bound.path)
@@ -285,20 +291,20 @@ func (m *matcher) fillEarlierRows(c *Column, added *Source, path string) {
 	m.makePending(c)
 }
 
-// finish limits the Protobuf numbers that the schema lacks to the versions on one side of it. Those
-// on the other side can give such a number to another field.
+// finish limits the fields that the schema lacks to the versions on one side of it. Those on the
+// other side can give such a number to another field, or such a field another default.
 func (m *matcher) finish() {
-	isDeclared := map[int]bool{}
+	isDeclared := map[fieldKey]bool{}
 	for _, f := range m.declared.Fields {
-		isDeclared[f.Number] = true
+		isDeclared[newKey(f.Name, f.Number)] = true
 	}
 	for _, c := range m.record.Fields {
-		for _, s := range c.Sources {
+		for _, s := range m.listOwn(c) {
 			switch {
-			case !m.owns(s) || s.Number == 0 || isDeclared[s.Number]:
+			case isDeclared[s.key()] || c.IsTypeName:
 			case m.versions().precedes(m.id, s.Since):
 				s.IsAdded = true
-			case m.isNewest() && s.Until == 0:
+			case s.Until == 0 && m.isNewest():
 				s.Until = m.id
 			}
 		}
@@ -318,6 +324,7 @@ func (b *binder) followRenames(record *binding) {
 			c.Name = ""
 		} else {
 			b.say("schema %d renames the field %q to %q, whose column stays %q", b.id, from, to, c.Name)
+			c.isRenamed = true
 		}
 		c.Field, b.hasChanged = name, true
 	}

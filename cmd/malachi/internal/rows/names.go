@@ -4,7 +4,6 @@ package rows
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -34,7 +33,7 @@ func judgeName(name, field string) fit {
 
 // judgeClaim says how well a column's present name suits it. A removed field has no claim.
 func (c *Column) judgeClaim() fit {
-	if len(c.Sources) > 0 && !slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Until == 0 }) {
+	if c.isRemoved() {
 		return fitOther
 	}
 	return judgeName(c.Name, c.Field)
@@ -93,6 +92,7 @@ func (m *Mapping) findUsurper(holders map[string]*Column, c *Column) *Column {
 // nameColumns names the columns that have no name, those that can have their fields' names first.
 func (b *binder) nameColumns() {
 	b.root.visitRecords("", func(record *Column, prefix string) {
+		b.clearContestedNames(record, prefix)
 		holders := b.listHolders(record)
 		for _, wanted := range []fit{fitExact, fitExceptCase, fitOther} {
 			for _, c := range record.Fields {
@@ -117,10 +117,26 @@ func (b *binder) nameColumns() {
 	})
 }
 
+// clearContestedNames finds the renamed fields of an export whose new names other columns have. Such
+// a field cannot keep its first name, because a query of the new name would read the other column.
+func (b *binder) clearContestedNames(record *Column, prefix string) {
+	holders := b.listHolders(record)
+	for _, c := range record.Fields {
+		if !c.isRenamed {
+			continue
+		}
+		if usurper := b.findUsurper(holders, c); usurper != nil && !usurper.isRemoved() {
+			b.takeName(usurper, prefix, c.Field)
+			c.Name = ""
+		}
+		c.isRenamed = false
+	}
+}
+
 // takeName leaves a column without a name.
 func (b *binder) takeName(c *Column, prefix, forField string) {
 	if b.format != Iceberg && !c.isNew {
-		b.rewrite("adds the field %q, whose name the column of the field %q has", prefix+forField, prefix+c.Field)
+		b.rewrite("gives a field the name %q, which the column of the field %q has", prefix+forField, prefix+c.Field)
 	}
 	c.Name = ""
 }

@@ -70,21 +70,16 @@ func (m *Mapping) ListFaults(schemas []schema.ID) (faults []string) {
 	return faults
 }
 
-// lacksDefault reports whether a field has a default, and one of the schemas has its record without
-// it.
+// lacksDefault reports whether one of the schemas has a record without a field that has a default.
 func (m *Mapping) lacksDefault(record, c *Column, schemas []schema.ID) bool {
 	return slices.ContainsFunc(c.Sources, func(added *Source) bool {
-		if added.Default == "" || m.findFirstSource(c, added.Family, added.Record) != added {
-			return false
-		}
 		family := m.Families[added.Family]
-		return slices.ContainsFunc(schemas, func(id schema.ID) bool {
+		return added.Default != "" && slices.ContainsFunc(schemas, func(id schema.ID) bool {
 			hasRecord := func(other *Column) bool {
-				s := m.findFirstSource(other, added.Family, added.Record)
-				return s != nil && !family.precedes(id, s.Since)
+				return family.hasField(other.listSources(added.Family, added.Record), id)
 			}
-			return slices.Contains(family.Schemas, id) && family.precedes(id, added.Since) &&
-				slices.ContainsFunc(record.Fields, hasRecord)
+			return slices.Contains(family.Schemas, id) && slices.ContainsFunc(record.Fields, hasRecord) &&
+				family.findAddition(c.listSources(added.Family, added.Record), id) == added
 		})
 	})
 }

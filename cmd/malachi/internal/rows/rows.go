@@ -62,7 +62,7 @@ type variant struct {
 type boundType struct {
 	*binding
 	family *Family
-	// filler adds the cells of the fields that later versions have added.
+	// filler adds the cells of the fields that only other versions declare.
 	filler *versionFiller
 }
 
@@ -245,8 +245,8 @@ func (c *Converter) bind(s schema.Compiled, message string) *boundType {
 	var family int
 	if t.binding, family = c.bindVersion(s, message); family >= 0 {
 		t.family = c.Families[family]
-		if s.ID != t.family.Schemas[len(t.family.Schemas)-1] {
-			t.filler = c.newVersionFiller(family, s.ID)
+		if filler := c.newVersionFiller(family, s.ID); filler.hasWork() {
+			t.filler = filler
 		}
 	}
 	// The other bindings can have columns that were replaced, or lack the fields that were added.

@@ -27,7 +27,7 @@ func parseScalar(b *binding, text string, kind jsontext.Kind) any {
 		switch {
 		case to == shape.Boolean:
 			return kind == 't'
-		case b.kind != shape.Boolean:
+		case b.kind != shape.Boolean && b.kind != shape.JSON:
 			return nil
 		case to == shape.String || to == shape.Bytes:
 		case kind == 't': // Protobuf reads it as a number

@@ -27,6 +27,12 @@ var widerKinds = map[[2]shape.Kind]shape.Kind{
 	{shape.LocalTimestamp, shape.Timestamp}: shape.Timestamp,
 }
 
+// suits reports whether a column takes the values of another without turning them into text.
+func (c *Column) suits(other *Column) bool {
+	leaf := c.findLeaf().Kind
+	return c.takes(other) && ((leaf != shape.String && leaf != shape.JSON) || leaf == other.findLeaf().Kind)
+}
+
 func (c *Column) isAnyJSON() bool { return c.Kind == shape.JSON && !c.IsEmpty }
 
 func (c *Column) isRecord() bool { return c.Kind == shape.Record || c.IsEmpty }
@@ -62,6 +68,18 @@ func widen(have, want *Column) *Column {
 	case have.isScalar() && want.isScalar():
 		return widenScalar(have, want)
 	}
+	return widenToText(have)
+}
+
+// widenToText returns a type for any value. After scalars, that is a string, because the quotes of
+// JSON would make the comparisons of existing queries false.
+func widenToText(have *Column) *Column {
+	switch {
+	case have.Kind == shape.String:
+		return have
+	case have.isScalar():
+		return &Column{Kind: shape.String}
+	}
 	return &Column{Kind: shape.JSON}
 }
 
@@ -77,13 +95,9 @@ func widenScalar(have, want *Column) *Column {
 	hasNumbers := have.Kind == shape.Integer || want.Kind == shape.Integer
 	lacksUnit := hasNumbers && timeLayouts[wider.Kind] != "" && wider.Kind != shape.Date && wider.PerSecond == 0
 	switch {
-	case wider.Kind != "" && !lacksUnit:
-	case have.Kind == shape.String || want.Kind == shape.String:
-		wider = &Column{Kind: shape.String}
-	default:
-		wider = &Column{Kind: shape.JSON}
-	}
-	if wider.Kind == have.Kind {
+	case wider.Kind == "" || lacksUnit:
+		return widenToText(have)
+	case wider.Kind == have.Kind:
 		return have
 	}
 	return wider
