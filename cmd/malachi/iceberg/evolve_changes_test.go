@@ -24,7 +24,7 @@ func listSchemaChanges() []schemaChange {
 	type g = schemaGenerator
 	return []schemaChange{
 		{"rename a field", weights{avro: 4, protobuf: 2}, (*g).renameField, false},
-		{"swap two names", weights{protobuf: 1}, (*g).swapNames, false},
+		{"swap two names", weights{protobuf: 1}, (*g).swapNames, true},
 		{"remove a field", weights{avro: 1, protobuf: 1, json: 2}, (*g).removeField, false},
 		{"add a field without a default", weights{avro: 1, protobuf: 1, json: 1}, (*g).addFieldWithoutDefault, false},
 		{"allow or forbid null", weights{avro: 1, protobuf: 1, json: 1}, (*g).toggleNull, false},
@@ -111,16 +111,11 @@ func (g *schemaGenerator) swapNames(s typeSite) bool {
 	return true
 }
 
-// reuseName gives a new Protobuf field the name that another number had.
+// reuseName gives a new Protobuf field the name that another had before a rename.
 func (g *schemaGenerator) reuseName(s typeSite) bool {
 	var names []string
 	for _, f := range s.fields {
 		names = append(names, f.formerNames...)
-	}
-	for _, f := range s.removed {
-		if !f.isShared {
-			names = append(names, f.name)
-		}
 	}
 	if len(names) == 0 {
 		return false

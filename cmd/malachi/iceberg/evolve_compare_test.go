@@ -24,11 +24,7 @@ var columnTypes = map[modelKind][]string{
 var readableName = regexp.MustCompile(`^[\p{Ll}\p{Lo}][\p{Ll}\p{Lo}\p{M}0-9_]*$`)
 
 // columnComparer lists the differences of one table or export.
-type columnComparer struct {
-	isExport bool
-	// firstSeen is the version of an export's first record.
-	firstSeen int
-}
+type columnComparer struct{ isExport bool }
 
 func (c columnComparer) compare(path string, got *foundColumn, want *wantedColumn) []string {
 	if !slices.Contains(columnTypes[want.kind], got.Type) {
@@ -56,7 +52,8 @@ func compareCells(path string, got *foundColumn, want *wantedColumn) []string {
 		if text, exists := want.cells[place]; exists {
 			wantText = strconv.Quote(text)
 		}
-		if gotText != wantText {
+		spelling, hasSpelling := want.spellings[place]
+		if gotText != wantText && !(hasSpelling && gotText == strconv.Quote(spelling)) {
 			wrong = append(wrong, fmt.Sprintf("in %s, got %s, want %s", place, gotText, wantText))
 		}
 	}
@@ -113,8 +110,8 @@ func (c columnComparer) compareFields(prefix string, got []*foundColumn, want []
 	unpaired := slices.Clone(got)
 	var renamed []*wantedColumn
 	for _, field := range want {
-		i := slices.IndexFunc(unpaired, func(column *foundColumn) bool { return c.mustHold(column, field, want) })
-		if i < 0 {
+		i := slices.IndexFunc(unpaired, func(column *foundColumn) bool { return hasExactName(column, field, want) })
+		if i < 0 || (c.isExport && !c.canHold(unpaired[i], field, want)) {
 			renamed = append(renamed, field)
 			continue
 		}
@@ -146,12 +143,9 @@ func (c columnComparer) compareFields(prefix string, got []*foundColumn, want []
 	return differences
 }
 
-// mustHold reports whether a column has the exact name of a field. If two fields have had that name
-// last, it belongs to the newer one. In an export, it belongs to whichever came first.
-func (c columnComparer) mustHold(column *foundColumn, field *wantedColumn, siblings []*wantedColumn) bool {
-	if c.isExport {
-		return slices.Contains(c.listFirstNames(field), column.Name) && !field.sharesName(column.Name, siblings)
-	}
+// hasExactName reports whether a column has the newest name of a field. If two fields have had that
+// name last, it belongs to the newer one.
+func hasExactName(column *foundColumn, field *wantedColumn, siblings []*wantedColumn) bool {
 	isNewerOwner := func(other *wantedColumn) bool {
 		return other.findNewestName() == column.Name && other.findNewestVersion() > field.findNewestVersion()
 	}
@@ -160,22 +154,24 @@ func (c columnComparer) mustHold(column *foundColumn, field *wantedColumn, sibli
 
 // canHold reports whether a column is a permitted place for a field that lacks its exact name.
 func (c columnComparer) canHold(column *foundColumn, field *wantedColumn, siblings []*wantedColumn) bool {
-	if c.isExport {
-		return slices.ContainsFunc(c.listFirstNames(field), func(name string) bool {
-			return column.Name == name || strings.HasPrefix(column.Name, name+"_")
-		})
+	if !c.isExport {
+		name := field.findNewestName()
+		needsExactName := readableName.MatchString(name) && !field.sharesName(name, siblings)
+		return !needsExactName && strings.Contains(column.Doc, `"`+name+`"`)
 	}
-	name := field.findNewestName()
-	needsExactName := readableName.MatchString(name) && !field.sharesName(name, siblings)
-	return !needsExactName && strings.Contains(column.Doc, `"`+name+`"`)
+	names := field.listExportNames(siblings)
+	return slices.ContainsFunc(names, func(name string) bool {
+		return column.Name == name || strings.HasPrefix(column.Name, name+"_")
+	})
 }
 
-// listFirstNames returns the names that an export can have seen first.
-func (c columnComparer) listFirstNames(field *wantedColumn) []string {
-	if name, exists := field.names[c.firstSeen]; exists {
-		return []string{name}
+// listExportNames returns the field's first name or, if it has competed for a name, all its names.
+func (w *wantedColumn) listExportNames(siblings []*wantedColumn) []string {
+	names := slices.Collect(maps.Values(w.names))
+	if slices.ContainsFunc(names, func(name string) bool { return w.sharesName(name, siblings) }) {
+		return names
 	}
-	return slices.Collect(maps.Values(field.names))
+	return []string{w.firstName}
 }
 
 func (w *wantedColumn) findNewestVersion() int { return slices.Max(slices.Collect(maps.Keys(w.names))) }

@@ -169,6 +169,8 @@ func (t *modelType) isUnionOfRecords() bool {
 	return t.kind == kindUnion && !slices.ContainsFunc(t.branches, isOther)
 }
 
+func (t *modelType) isMixedUnion() bool { return t.kind == kindUnion && !t.isUnionOfRecords() }
+
 // typeSite is a type with its position in a schema.
 type typeSite struct {
 	*modelType

@@ -18,12 +18,16 @@ const typeColumn = "_type"
 type wantedColumn struct {
 	// names has the field's name in each version that declares it.
 	names map[int]string
-	kind  modelKind
+	// firstName is the name in the first of those versions that a writer meets.
+	firstName string
+	kind      modelKind
 	// cells has the text of the cells that are not null, by place. A place is the record's label,
 	// followed by the position or the key in each enclosing list or map.
-	cells  map[string]string
-	fields []*wantedColumn
-	items  *wantedColumn
+	cells map[string]string
+	// spellings has a second text that is right, for some places.
+	spellings map[string]string
+	fields    []*wantedColumn
+	items     *wantedColumn
 }
 
 // modelCell is a value at a place, with the version of the schema that it follows.
@@ -31,6 +35,8 @@ type modelCell struct {
 	place   string
 	value   any
 	version int
+	// lastVersion is the last version that the columns of its record are made for.
+	lastVersion int
 	// isImplicitZero marks the value of a Protobuf field that the record does not contain.
 	isImplicitZero bool
 }
@@ -39,29 +45,52 @@ type modelCell struct {
 type versionedType struct {
 	*modelType
 	version int
+	// distance counts the versions from that of the first record. A writer meets the nearest first.
+	distance int
 }
 
-// columnOracle applies the rules of the manual. The versions from first to last count as used.
+// at returns another type of the same version.
+func (t versionedType) at(other *modelType) versionedType {
+	t.modelType = other
+	return t
+}
+
+func findFirstMet(types []versionedType) versionedType {
+	return slices.MinFunc(types, func(a, b versionedType) int { return a.distance - b.distance })
+}
+
+// columnOracle applies the rules of the manual.
 type columnOracle struct {
-	format      schemaFormat
-	roots       []*modelType
-	first, last int
+	format schemaFormat
+	// roots has the type of each version.
+	roots []*modelType
 }
 
 // describeRows returns the record whose fields are the columns.
-func (o columnOracle) describeRows(records []modelCell) *wantedColumn {
+func (o columnOracle) describeRows(spans []versionSpan) *wantedColumn {
 	var types []versionedType
-	for version := o.first; version <= o.last; version++ {
-		types = append(types, versionedType{o.roots[version], version})
+	var cells []modelCell
+	for _, span := range spans {
+		for version := span.first; version <= span.last; version++ {
+			root := o.roots[version]
+			if o.format == formatProtobuf && root.kind == kindUnion { // only this message counts
+				root = &modelType{kind: kindUnion, branches: []*modelType{root.findType(span.message)}}
+			}
+			distance := max(version-span.firstSeen, span.firstSeen-version)
+			types = append(types, versionedType{root, version, distance})
+		}
+		for _, r := range span.records {
+			cells = append(cells, modelCell{place: r.label, value: r.value, version: r.version, lastVersion: span.last})
+		}
 	}
-	return o.describe(types, records)
+	return o.describe(types, cells)
 }
 
 func (o columnOracle) describe(types []versionedType, cells []modelCell) *wantedColumn {
 	var alternatives []versionedType
 	for _, t := range types {
 		for _, alternative := range t.listAlternatives() {
-			alternatives = append(alternatives, versionedType{alternative, t.version})
+			alternatives = append(alternatives, t.at(alternative))
 		}
 	}
 	cells = slices.DeleteFunc(slices.Clone(cells), func(c modelCell) bool { return c.value == nil })
@@ -70,7 +99,7 @@ func (o columnOracle) describe(types []versionedType, cells []modelCell) *wanted
 	case kindRecord:
 		column.fields = o.describeFields(alternatives, cells)
 		if slices.ContainsFunc(types, versionedType.isUnionOfRecords) {
-			column.fields = append(column.fields, describeTypeColumn(types, cells))
+			column.fields = append(column.fields, describeTypeColumn(cells))
 		}
 		for _, c := range cells {
 			column.cells[c.place] = "record"
@@ -78,19 +107,32 @@ func (o columnOracle) describe(types []versionedType, cells []modelCell) *wanted
 	case kindList, kindMap:
 		o.describeItems(column, alternatives, cells)
 	default:
-		for _, c := range cells {
-			if _, isMisfit := c.value.(misfitValue); !isMisfit || column.kind == kindJSONText {
-				column.cells[c.place] = formatCell(c.value, column.kind, alternatives[0].unit)
-			}
-		}
+		describeScalars(column, types, cells)
 	}
 	return column
 }
 
+func describeScalars(column *wantedColumn, types []versionedType, cells []modelCell) {
+	column.spellings = map[string]string{}
+	takesAnyValue := slices.ContainsFunc(types, versionedType.isMixedUnion)
+	for _, c := range cells {
+		if _, isMisfit := c.value.(misfitValue); isMisfit && !takesAnyValue {
+			continue
+		}
+		column.cells[c.place] = formatCell(c.value, column.kind, types[0].unit)
+		// Only a rewrite converts a date-time to UTC. A row that is added as text keeps its own.
+		if at, isTime := c.value.(timeValue); isTime && column.kind == kindString {
+			column.spellings[c.place] = at.text
+		}
+	}
+}
+
 // joinTypes returns the kind of the one column for all versions of a type.
 func (o columnOracle) joinTypes(types, alternatives []versionedType) modelKind {
-	isMixed := func(t versionedType) bool { return t.kind == kindUnion && !t.isUnionOfRecords() }
-	if slices.ContainsFunc(types, isMixed) {
+	if slices.ContainsFunc(types, versionedType.isMixedUnion) {
+		if findFirstMet(types).kind.isScalar() { // quotes would break the queries that exist
+			return kindString
+		}
 		return kindJSONText
 	}
 	var kinds []modelKind
@@ -141,14 +183,11 @@ func joinScalarKinds(format schemaFormat, kinds []modelKind) modelKind {
 
 func (o columnOracle) describeFields(records []versionedType, cells []modelCell) (columns []*wantedColumn) {
 	types := map[int][]versionedType{}
-	names := map[int]map[int]string{}
+	owners := map[int][]versionedType{}
 	for _, record := range records {
 		for _, f := range record.listDeclared() {
-			types[f.id] = append(types[f.id], versionedType{f.of, record.version})
-			if names[f.id] == nil {
-				names[f.id] = map[int]string{}
-			}
-			names[f.id][record.version] = f.name
+			types[f.id] = append(types[f.id], record.at(f.of))
+			owners[f.id] = append(owners[f.id], record)
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(types)) {
@@ -157,7 +196,11 @@ func (o columnOracle) describeFields(records []versionedType, cells []modelCell)
 			members = append(members, o.findMember(c, id))
 		}
 		column := o.describe(types[id], members)
-		column.names = names[id]
+		column.firstName = findFirstMet(owners[id]).findDeclared(id).name
+		column.names = map[int]string{}
+		for _, record := range owners[id] {
+			column.names[record.version] = record.findDeclared(id).name
+		}
 		columns = append(columns, column)
 	}
 	return columns
@@ -167,9 +210,9 @@ func (o columnOracle) describeFields(records []versionedType, cells []modelCell)
 // next version that declares the field in the same type of record decides.
 func (o columnOracle) findMember(c modelCell, id int) modelCell {
 	record := c.value.(recordValue)
-	member := modelCell{place: c.place, version: c.version}
+	member := modelCell{place: c.place, version: c.version, lastVersion: c.lastVersion}
 	f := record.of.findDeclared(id)
-	for f == nil && member.version < o.last {
+	for f == nil && member.version < c.lastVersion {
 		member.version++
 		f = o.roots[member.version].findType(record.of.id).findDeclared(id)
 	}
@@ -185,10 +228,9 @@ func (o columnOracle) findMember(c modelCell, id int) modelCell {
 	return member
 }
 
-func describeTypeColumn(types []versionedType, cells []modelCell) *wantedColumn {
-	column := &wantedColumn{names: map[int]string{}, kind: kindString, cells: map[string]string{}}
-	for _, t := range types {
-		column.names[t.version] = typeColumn
+func describeTypeColumn(cells []modelCell) *wantedColumn {
+	column := &wantedColumn{
+		names: map[int]string{0: typeColumn}, firstName: typeColumn, kind: kindString, cells: map[string]string{},
 	}
 	for _, c := range cells {
 		column.cells[c.place] = nameRecord(c.value.(recordValue).of)
@@ -201,7 +243,7 @@ func (o columnOracle) describeItems(column *wantedColumn, types []versionedType,
 	var itemTypes []versionedType
 	for _, t := range types {
 		if t.items != nil { // otherwise, it is a Protobuf field that is repeated in another version
-			t.modelType = t.items
+			t = t.at(t.items)
 		}
 		itemTypes = append(itemTypes, t)
 	}
@@ -210,7 +252,9 @@ func (o columnOracle) describeItems(column *wantedColumn, types []versionedType,
 		items := listItems(c)
 		column.cells[c.place] = strconv.Itoa(len(items))
 		for key, item := range items {
-			itemCells = append(itemCells, modelCell{place: c.place + "[" + key + "]", value: item, version: c.version})
+			itemCells = append(itemCells, modelCell{
+				place: c.place + "[" + key + "]", value: item, version: c.version, lastVersion: c.lastVersion,
+			})
 		}
 	}
 	column.items = o.describe(itemTypes, itemCells)
@@ -241,7 +285,7 @@ func formatCell(value any, column modelKind, unit time.Duration) string {
 	}
 	switch v := value.(type) {
 	case bool:
-		if column != kindBoolean {
+		if column == kindInt64 || column == kindDecimal {
 			return fmt.Sprint(toZeroOrOne(v))
 		}
 	case int64:
@@ -260,7 +304,11 @@ func formatCell(value any, column modelKind, unit time.Duration) string {
 	case []byte:
 		return hex.EncodeToString(v)
 	case enumValue:
+		// An integer of another version stays a number, although a Protobuf reader would show the
+		// symbol. A query for the symbol therefore omits those rows.
 		return v.symbol
+	case misfitValue:
+		return formatAsJSON(v.value)
 	case timeValue:
 		if v.isDate {
 			return v.at.Format(time.DateOnly)

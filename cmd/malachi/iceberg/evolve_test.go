@@ -110,7 +110,7 @@ func (e *evolvingTopic) checkTable(got foundRows) []string {
 	if differences := checkRows("table", got, e.records); differences != nil {
 		return differences
 	}
-	want := e.newOracle(e.records).describeRows(e.records)
+	want := e.newOracle().describeRows(e.listSpans(e.records))
 	return columnComparer{}.compareFields("table: ", got.Fields, want.fields)
 }
 
@@ -121,50 +121,24 @@ func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
 	}
 	held := e.records
 	switch {
-	case run.code == exit.Conflict && e.canStop(run):
+	case run.code == exit.Conflict && e.canStopExport(run.isFresh):
 		held = held[:min(len(got.Labels), len(held))]
 	case run.code != exit.OK:
 		return []string{fmt.Sprintf("%s: got the exit code %d, want 0: %s", label, run.code, run.messages)}
 	}
-	if differences := checkRows(label, got, held); differences != nil || len(listVersions(held)) == 0 {
+	spans := e.listSpans(held)
+	if differences := checkRows(label, got, held); differences != nil || len(spans) == 0 {
 		return differences
 	}
-	// The export can have looked ahead, at the versions that existed at some earlier time.
-	comparer := columnComparer{isExport: true, firstSeen: listVersions(held)[0]}
-	var fewest []string
-	for oracle := e.newOracle(held); oracle.last < len(e.versions); oracle.last++ {
-		differences := comparer.compareFields(label+": ", got.Fields, oracle.describeRows(held).fields)
-		if len(differences) == 0 {
-			return nil
-		}
-		if fewest == nil || len(differences) < len(fewest) {
-			fewest = differences
-		}
-	}
-	return fewest
-}
-
-// canStop reports whether an export has met a change that its files may be unable to represent. A
-// fresh export has looked ahead, so only versions before that of its first record can surprise it.
-func (e *evolvingTopic) canStop(run exportRun) bool {
-	used := listVersions(e.records)
-	last := slices.Max(used)
-	if run.isFresh {
-		last = used[0]
-	}
-	for _, version := range e.versions[slices.Min(used)+1 : last+1] {
-		if slices.ContainsFunc(version.changes, func(c schemaChange) bool { return c.canStopExport }) {
-			return true
-		}
-	}
-	return false
+	want := e.newOracle().describeRows(e.lookAhead(spans, run.isFresh))
+	return columnComparer{isExport: true}.compareFields(label+": ", got.Fields, want.fields)
 }
 
 // checkRows wants each record once, and no errors.
-func checkRows(label string, got foundRows, records []modelCell) []string {
+func checkRows(label string, got foundRows, records []modelRecord) []string {
 	var labels []string
 	for _, record := range records {
-		labels = append(labels, record.place)
+		labels = append(labels, record.label)
 	}
 	switch {
 	case got.Failure != "":
@@ -177,20 +151,8 @@ func checkRows(label string, got foundRows, records []modelCell) []string {
 	return nil
 }
 
-// listVersions returns the version of each record that is not a tombstone.
-func listVersions(records []modelCell) (used []int) {
-	for _, record := range records {
-		if record.value != nil {
-			used = append(used, record.version)
-		}
-	}
-	return used
-}
-
-// newOracle returns the oracle for the versions that some records have used.
-func (e *evolvingTopic) newOracle(records []modelCell) columnOracle {
-	used := listVersions(records)
-	oracle := columnOracle{format: e.generator.format, first: slices.Min(used), last: slices.Max(used)}
+func (e *evolvingTopic) newOracle() columnOracle {
+	oracle := columnOracle{format: e.generator.format}
 	for _, version := range e.versions {
 		oracle.roots = append(oracle.roots, version.root)
 	}

@@ -23,8 +23,7 @@ type evolvingTopic struct {
 	name      string
 	generator *schemaGenerator
 	versions  []schemaVersion
-	// records has the labels as places, and no value for a tombstone.
-	records []modelCell
+	records   []modelRecord
 	// history describes all steps, for the report of a failure.
 	history []string
 }
@@ -33,6 +32,15 @@ type schemaVersion struct {
 	id      int32
 	root    *modelType
 	changes []schemaChange
+}
+
+// modelRecord has no value if it is a tombstone.
+type modelRecord struct {
+	label   string
+	value   any
+	version int
+	// newestVersion is the last version that existed when the record was written.
+	newestVersion int
 }
 
 // registryDoer sends the requests of a schemaclient.Client to the broker's registry.
@@ -167,7 +175,7 @@ func (e *evolvingTopic) addRecord(version int, value any) client.Record {
 	label := fmt.Sprint("r", len(e.records)+1)
 	// Only the records of one key keep their order, so a header tells them apart.
 	record := client.Record{Key: []byte("key"), Headers: []client.Header{{Key: "label", Value: []byte(label)}}}
-	e.records = append(e.records, modelCell{place: label, value: value, version: version})
+	e.records = append(e.records, modelRecord{label, value, version, len(e.versions) - 1})
 	if value == nil {
 		e.note("%s: tombstone", label)
 		record.Tombstone = true

@@ -43,7 +43,7 @@ func TestRepairFixesTheTablesOfTheReleasedWriterWithoutTheirTopics(t *testing.T)
 	untouched.syncWith(released)
 	for _, table := range tables {
 		out, err := continued.command(t.Context(), "sync", table.topic, "--to", continued.lake).CombinedOutput()
-		for _, text := range []string{"malachi-iceberg repair", "added 1 row"} {
+		for _, text := range []string{"malachi-iceberg repair", fmt.Sprintf("added %d row", len(table.stages[2]))} {
 			if err != nil || !strings.Contains(string(out), text) {
 				t.Errorf("sync %s: got %v, want success and %q:\n%s", table.topic, err, text, out)
 			}

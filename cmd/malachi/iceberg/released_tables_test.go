@@ -9,7 +9,7 @@ type releasedTable struct {
 	topic    string
 	format   schemaFormat
 	versions [2]string
-	// stages are written in turn. The edits precede the last, which has one record.
+	// stages are written in turn. The edits precede the last.
 	stages [3][]releasedRecord
 	// edits are those of testdata/edit.py.
 	edits []string
@@ -56,7 +56,6 @@ func describeReleasedOrders() releasedTable {
 			{key: "a", version: 1, value: `{"price":10,"customer":"ann","lines":[{"weight":1,"item":"tea"}]}`},
 			{key: "b", version: 1, value: `{"price":20,"customer":"bob","lines":[]}`},
 			{key: "c", version: 1, value: `{"price":1000,"customer":"cy","lines":[]}`},
-			{key: "d", version: 1, value: "cut short", isRaw: true},
 		}, {
 			{key: "e", version: 2, value: `{"price":12.5,"buyer":"ann","currency":"USD",` +
 				`"lines":[{"weight":0.5,"sku":"jam","unit":"lb"}]}`},
@@ -64,6 +63,7 @@ func describeReleasedOrders() releasedTable {
 			{key: "g", version: 1, value: `{"price":30,"customer":"gus","lines":[{"weight":2,"item":"oil"}]}`},
 		}, {
 			{key: "h", version: 2, value: `{"price":0.25,"buyer":"hal","currency":"GBP","lines":[]}`},
+			{key: "i", version: 1, value: "cut short", isRaw: true},
 		}},
 		edits: []string{
 			"add:remark", "set:a:remark:checked", "delete:c", "set:b:customer", "set:f:price_2", "set:f:currency",
@@ -86,7 +86,7 @@ func describeReleasedOrders() releasedTable {
 			"lines[].unit":   "varchar a[1]=kg e[1]=lb g[1]=kg",
 			"remark":         "varchar a=checked",
 		},
-		errors: []string{"d"},
+		errors: []string{"i"},
 	}
 }
 
@@ -150,7 +150,7 @@ func describeReleasedVisits() releasedTable {
 			raw("a", 1, `{"amount":1,"user.name":"dot","user_name":"underscore","channel":"web"}`),
 			raw("b", 1, `{"amount":2,"at":"2026-01-31T12:00:00.123456"}`),
 			raw("c", 1, `{"amount":4,"at":"2026-01-31t13:00:00z"}`),
-			raw("d", 1, `{"amount":8,"at":"2026-01-31T14:00:00Z","agent":"curl"}`),
+			raw("d", 1, `{"amount":8,"at":"2026-01-31T14:00:00Z","user_name":"dee","agent":"curl"}`),
 			raw("e", 1, `{"amount":"many"}`),
 		}, {
 			raw("f", 2, `{"amount":16,"channel":"app"}`),
@@ -169,7 +169,7 @@ func describeReleasedVisits() releasedTable {
 			"at": "timestamp with time zone " +
 				"b=2026-01-31T12:00:00.123456Z c=2026-01-31T13:00:00Z g=2026-01-31T15:00:00Z",
 			"user.name": "varchar a=dot",
-			"user_name": "varchar a=underscore g=late",
+			"user_name": "varchar a=underscore d=dee g=late",
 			"channel":   "varchar a=web f=app",
 		},
 		errors: []string{"e"},
