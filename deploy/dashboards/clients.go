@@ -268,7 +268,8 @@ func tables() dashboard {
 					describe("It includes gaps that can hide an erasure. The writer's log names the topic."),
 			},
 			{
-				graph("Rows", "rps", line("committed", sum(rate("malachi_iceberg_records_total")))),
+				graph("Rows", "rps", line("committed", sum(rate("malachi_iceberg_records_total"))),
+					line("with a field that does not fit", sum(rate("malachi_iceberg_misfit_records_total")))),
 				graph("Tables", "short", line("all", sum(gauge("malachi_iceberg_tables"))),
 					line("failing", sum(gauge("malachi_iceberg_failed_tables")))),
 			},

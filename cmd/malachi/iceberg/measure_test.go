@@ -110,3 +110,70 @@ func TestMemoryWithAHundredTopics(t *testing.T) {
 	took, peak := f.runBuilt("malachi-iceberg", "sync", "orders-*", "--to", f.lake)
 	t.Logf("%d MiB at the peak of %v", peak, took)
 }
+
+// The limit is that of the guide and of the chart.
+func TestMemoryOfRewrites(t *testing.T) {
+	const limitMiB = 512
+	for name, shape := range map[string]struct{ columns, rows, filled, bytes int }{
+		"wide":  {columns: 1900, rows: 3000, filled: 20, bytes: 16},
+		"large": {columns: 1, rows: 80, filled: 1, bytes: 1_000_000},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f, topics := newMeasuredFixture(t), []string{"a", "b", "c"}
+			for _, topic := range topics {
+				f.malachi("", "topic", "create", topic)
+			}
+			produce := func(key, numberType string, rows int) {
+				file := filepath.Join(t.TempDir(), "schema.json")
+				check(t, os.WriteFile(file, []byte(newWideSchema(shape.columns, numberType)), 0o600))
+				for _, topic := range topics {
+					f.malachi("", "schema", "register", topic+"-value", file)
+					f.malachi(newWideValues(rows, shape.columns, shape.filled, shape.bytes),
+						"produce", topic, "--key", key, "--schema", topic+"-value")
+				}
+			}
+			sync := func(step string) {
+				_, peak := f.runBuilt("malachi-iceberg", "sync", "*", "--to", f.lake)
+				t.Logf("%s: %d MiB", step, peak)
+				if peak > limitMiB {
+					t.Errorf("%s: want at most %d MiB", step, limitMiB)
+				}
+			}
+			produce("bob", "integer", shape.rows)
+			produce("anna", "integer", 1)
+			sync("append")
+			for _, topic := range topics {
+				f.malachi("", "topic", "erase", topic, "--key", "anna", "--yes")
+			}
+			sync("erasure")
+			produce("bob", "number", 1)
+			sync("wider type")
+		})
+	}
+}
+
+func newWideSchema(columns int, numberType string) string {
+	var text strings.Builder
+	for n := range columns {
+		fmt.Fprintf(&text, `"c%d":{"type":"string"},`, n)
+	}
+	return `{"type":"object","properties":{` + text.String() + `"n":{"type":"` + numberType + `"}}}`
+}
+
+// newWideValues returns lines of JSON, each with random text in some of the columns.
+func newWideValues(rows, columns, filled, bytes int) string {
+	var lines strings.Builder
+	for range rows {
+		first := rand.N(columns)
+		lines.WriteString("{")
+		for n := range filled {
+			fmt.Fprintf(&lines, `"c%d":"`, (first+n)%columns)
+			for range bytes / 16 {
+				fmt.Fprintf(&lines, "%016x", rand.Uint64())
+			}
+			lines.WriteString(`",`)
+		}
+		lines.WriteString(`"n":1}` + "\n")
+	}
+	return lines.String()
+}
