@@ -191,12 +191,7 @@ func (f *fixture) deleteWithPendingErasure(t *testing.T, topicFlags ...string) {
 	f.malachi("secret", "produce", "people", "--key", "anna")
 	f.want(exit.OK, "added 1 row", "sync", "people", "--to", f.lake)
 	f.malachi("", "topic", "erase", "people", "--key", "anna", "--yes")
-	follower := f.command(t.Context(), "sync", "people", "--to", f.lake, "--follow")
-	before := f.awaitCommit("people", "")
-	check(t, follower.Start())
-	f.awaitCommit("people", before)
-	check(t, follower.Process.Kill())
-	_ = follower.Wait() // it was killed
+	f.syncOnce("people")
 	f.malachi("", "topic", "delete", "people", "--yes")
 }
 
