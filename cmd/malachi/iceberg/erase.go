@@ -21,7 +21,8 @@ was deleted, or if a gap may have hidden an erasure. Without a key, it finishes
 the erasures that are pending. An erase marker of a Kafka partition stays pending
 until sync has read the topic to its end, or until you pass --topic-is-gone.
 
-Exit code 7 means that the erasure is recorded but incomplete.`
+Exit code 7 means that the erasure is recorded but incomplete, and 8 that
+pending erasures were lost, and must be repeated.`
 
 type eraseOptions struct {
 	destination

@@ -1,7 +1,6 @@
 package lake_test
 
 import (
-	"encoding/base64"
 	"errors"
 	"strings"
 	"testing"
@@ -56,8 +55,7 @@ func TestErasureRemovesOnlyEarlierRowsOfItsKey(t *testing.T) {
 		w.write("anna")
 		check(t, w.sync())
 		w.wantRows("bob <value 1>; bob (null); (null) <value 4>; anna <value 10>", "_key", "_value")
-		w.wantGone(tagValue(0), tagValue(2), tagValue(5), "carl",
-			base64.StdEncoding.EncodeToString(ledger.DigestOf([]byte("carl"))))
+		w.wantGone(tagValue(0), tagValue(2), tagValue(5), "carl", encodeDigest("carl"))
 	})
 }
 
@@ -104,7 +102,7 @@ func TestErasureInADeletedTopicWithPartitionsWaitsForADecision(t *testing.T) {
 				w.wantObstacle("--topic-is-gone")
 				check(t, decide(w))
 				w.wantRows("bob", "_key")
-				w.wantGone(tagValue(2), base64.StdEncoding.EncodeToString(ledger.DigestOf([]byte("anna"))))
+				w.wantGone(tagValue(2), encodeDigest("anna"))
 			})
 		})
 	}
@@ -118,13 +116,13 @@ func TestFollowerGathersMarkersAndReportsTheirCompletion(t *testing.T) {
 		defer stop()
 		w.erase("bob")
 		synctest.Sleep(ledger.GatherTime - time.Minute)
-		if sum := follower.Sum(); sum.ErasedKeys != 0 || sum.ErasureAge == 0 || w.group != len(w.records) {
+		if sum := follower.Sum(); sum.ErasedKeys != 0 || sum.ErasureAge == 0 || w.group != 0 {
 			t.Errorf("while the markers wait: %+v, with the group at %d", sum, w.group)
 		}
 		synctest.Sleep(time.Minute)
 		w.wantRows("carl", "_key")
-		if sum := follower.Sum(); sum.ErasedKeys != 2 || sum.ErasureAge != 0 {
-			t.Errorf("afterwards: %+v", sum)
+		if sum := follower.Sum(); sum.ErasedKeys != 2 || sum.ErasureAge != 0 || w.group != len(w.records) {
+			t.Errorf("afterwards: %+v, with the group at %d", sum, w.group)
 		}
 	})
 }
@@ -161,16 +159,12 @@ func TestErasureKeepsNestedValuesOfOtherRows(t *testing.T) {
 func TestTagThatKeepsErasedRowsIsNamed(t *testing.T) {
 	inv.Covers(t, "INV-I2")
 	simulate(t, func(t *testing.T, w *world) {
-		tag := func(name string) {
-			check(t, w.sync())
-			w.update(
-				table.NewSetSnapshotRefUpdate(name, w.engine().CurrentSnapshot().SnapshotID, table.TagRef, 0, 0, 0),
-			)
-		}
 		w.write("bob")
-		tag("before")
+		check(t, w.sync())
+		w.tag("before")
 		w.write("anna")
-		tag("audit")
+		check(t, w.sync())
+		w.tag("audit")
 		w.erase("anna")
 		w.wantObstacle(`by the tag "audit":`)
 		w.wantRows("bob", "_key")
@@ -195,9 +189,7 @@ func TestErasureReachesTheFilesOfAnotherEngine(t *testing.T) {
 			return tx.SetProperties(iceberg.Properties{table.WriteDeleteModeKey: table.WriteModeMergeOnRead})
 		})
 		for _, hidden := range []string{"anna", "bob"} { // their rows stay in the data file
-			w.change(func(tx *table.Transaction) error {
-				return tx.Delete(t.Context(), iceberg.EqualTo(iceberg.Reference("_key"), hidden), nil)
-			})
+			w.deleteRows(hidden)
 		}
 		w.writeObject("orders/data/failed-job.parquet", "anything")
 		w.erase("anna")

@@ -131,6 +131,13 @@ func (t *Table) listNeeded(snapshots []table.Snapshot) map[string]bool {
 
 // listDataFiles yields the live data files of some snapshots. A file can appear several times.
 func (t *Table) listDataFiles(ctx context.Context, snapshots ...table.Snapshot) iter.Seq2[iceberg.DataFile, error] {
+	return t.listFiles(ctx, iceberg.ManifestContentData, snapshots...)
+}
+
+// listFiles is listDataFiles for data files or for delete files.
+func (t *Table) listFiles(
+	ctx context.Context, content iceberg.ManifestContent, snapshots ...table.Snapshot,
+) iter.Seq2[iceberg.DataFile, error] {
 	return func(yield func(iceberg.DataFile, error) bool) {
 		if err := t.indexManifests(ctx, snapshots); err != nil {
 			yield(nil, err)
@@ -138,7 +145,7 @@ func (t *Table) listDataFiles(ctx context.Context, snapshots ...table.Snapshot) 
 		}
 		files := &libraryIO{ctx: ctx, place: t.current.place}
 		for m := range t.listManifests(snapshots) {
-			if m.ManifestContent() != iceberg.ManifestContentData {
+			if m.ManifestContent() != content {
 				continue
 			}
 			for entry, err := range m.Entries(files, true) {

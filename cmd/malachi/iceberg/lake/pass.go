@@ -20,13 +20,16 @@ import (
 type pass struct {
 	table *Table
 	id    uuid.UUID // of the table
-	// The pass is for the count erasures that follow the first done.
-	done, count int64
-	set         *ledger.ErasureSet
-	// holds says of each data file that was examined whether it has erased rows.
-	holds     map[string]bool
-	rows      int64 // that were removed
-	isBlocked bool
+	// erasures were all of the list when the pass began, except for some missing ones.
+	erasures []ledger.Erasure
+	set      *ledger.ErasureSet
+	missing  int64
+	// total and began are the table's number of erasures and its position at that time.
+	total int64
+	began ledger.Position
+	// holds says of each file that was examined whether it can have data of an erased row.
+	holds       map[string]bool
+	isSuspended bool
 
 	// A call ends after its deadline, once it has made some progress.
 	deadline  time.Time
@@ -35,24 +38,36 @@ type pass struct {
 
 func (p *pass) isOutOfTime() bool { return p.hasWorked && time.Now().After(p.deadline) }
 
-// examine reads a file's keys, unless it has done so before.
-func (p *pass) examine(ctx context.Context, f iceberg.DataFile) (holds bool, _ error) {
+// examine reads a data file or a delete file, unless it has done so before.
+func (p *pass) examine(ctx context.Context, f iceberg.DataFile) (holds bool, err error) {
 	if holds, isKnown := p.holds[f.FilePath()]; isKnown {
 		return holds, nil
 	}
+	if f.ContentType() == iceberg.EntryContentData {
+		holds, err = p.hasErasedRows(ctx, f)
+	} else {
+		holds, err = p.table.deleteFileHasData(ctx, f)
+	}
+	if err != nil {
+		return false, err
+	}
+	p.holds[f.FilePath()], p.hasWorked = holds, true
+	return holds, nil
+}
+
+func (p *pass) hasErasedRows(ctx context.Context, f iceberg.DataFile) (bool, error) {
 	for batch, err := range p.table.readRows(ctx, []table.FileScanTask{readWhole(f)}, p.table.State.LargestKey,
 		rows.KeyColumn, rows.KeyBytesColumn, rows.SequenceColumn, rows.PartitionColumn, rows.AppendTimeColumn) {
 		if err != nil {
 			return false, err
 		}
-		holds = len(p.findErased(batch)) > 0
+		holds := len(p.findErased(batch)) > 0
 		batch.Release()
 		if holds {
-			break
+			return true, nil
 		}
 	}
-	p.holds[f.FilePath()], p.hasWorked = holds, true
-	return holds, nil
+	return false, nil
 }
 
 // findErased returns the ascending indexes of the erased rows.
@@ -86,14 +101,18 @@ func (p *pass) findErased(batch arrow.RecordBatch) (indexes []int64) {
 }
 
 // rewrite replaces the files of the current snapshot that hold erased rows, and reports whether it
-// has had time for all.
-func (p *pass) rewrite(ctx context.Context) (isClean bool, _ error) {
+// has had time for all. It adds the rows that it has removed to a count.
+func (p *pass) rewrite(ctx context.Context, count *int64) (isClean bool, _ error) {
+	if len(p.erasures) == 0 {
+		return true, nil
+	}
 	r, err := p.table.beginRewrite(ctx, table.OpOverwrite)
 	if err != nil {
 		return false, err
 	}
 	isClean = true
 	var removed int64
+	dropErased := func(all batches) batches { return p.dropErased(all, &removed) }
 	for f, err := range p.table.listDataFiles(ctx, *r.base.CurrentSnapshot()) {
 		if err != nil {
 			return false, err
@@ -102,16 +121,20 @@ func (p *pass) rewrite(ctx context.Context) (isClean bool, _ error) {
 			isClean = false
 			break
 		}
-		holds, err := p.examine(ctx, f)
+		// A delete file with data can go only after every file that it applies to.
+		deletes := r.withDeletes[f.FilePath()]
+		holds, err := p.examineAll(ctx, slices.Concat(deletes.DeleteFiles, deletes.EqualityDeleteFiles,
+			[]iceberg.DataFile{f}))
 		if holds {
 			p.hasWorked = true
-			err = r.replace(
-				ctx,
-				[]iceberg.DataFile{f},
-				func(all batches) batches { return p.dropErased(all, &removed) },
-			)
+			err = r.replace(ctx, []iceberg.DataFile{f}, dropErased)
 		}
 		if err != nil {
+			return false, err
+		}
+	}
+	if isClean {
+		if err := p.removeDeleteFiles(ctx, r.Attempt); err != nil {
 			return false, err
 		}
 	}
@@ -124,8 +147,36 @@ func (p *pass) rewrite(ctx context.Context) (isClean bool, _ error) {
 	for _, f := range r.added {
 		p.holds[f.FilePath()] = false
 	}
-	p.rows += removed
+	*count += removed
 	return isClean, nil
+}
+
+// examineAll reports whether any of some files can have data of an erased row.
+func (p *pass) examineAll(ctx context.Context, files []iceberg.DataFile) (bool, error) {
+	for _, f := range files {
+		if holds, err := p.examine(ctx, f); holds || err != nil {
+			return holds, err
+		}
+	}
+	return false, nil
+}
+
+// removeDeleteFiles makes an attempt remove the delete files that have data. No row returns,
+// because the attempt replaces all data files that they still apply to.
+func (p *pass) removeDeleteFiles(ctx context.Context, a *Attempt) error {
+	for f, err := range p.table.listFiles(ctx, iceberg.ManifestContentDeletes, *a.base.CurrentSnapshot()) {
+		if err != nil {
+			return err
+		}
+		holds, err := p.examine(ctx, f)
+		if err != nil {
+			return err
+		}
+		if holds {
+			a.removed[f.FilePath()] = true
+		}
+	}
+	return nil
 }
 
 // dropErased yields the other rows, and counts those that it drops.
@@ -171,35 +222,65 @@ func dropRows(batch arrow.RecordBatch, ascending []int64) (arrow.RecordBatch, er
 	return array.NewRecordBatch(batch.Schema(), columns, batch.NumRows()-int64(len(ascending))), nil
 }
 
-// findHoldingSnapshots returns the snapshots that hold erased rows, unless it runs out of time.
-func (p *pass) findHoldingSnapshots(ctx context.Context) (holding map[int64]bool, isKnown bool, _ error) {
+// planPurge examines the snapshots, unless it runs out of time. The current snapshot can be among
+// the holding ones, but only for its statistics and deleted entries, which no commit inherits.
+func (p *pass) planPurge(ctx context.Context) (purge ledger.Purge, isKnown bool, _ error) {
 	t := p.table
-	snapshots := t.current.Snapshots()
-	for f, err := range t.listDataFiles(ctx, snapshots...) {
-		if err != nil {
-			return nil, false, err
-		}
-		if _, isExamined := p.holds[f.FilePath()]; !isExamined && p.isOutOfTime() {
-			return nil, false, nil
-		}
-		if _, err := p.examine(ctx, f); err != nil {
-			return nil, false, err
+	if len(p.erasures) == 0 {
+		return t.State.Erasures.FindLastPurge(), true, nil
+	}
+	lineage, hasStatistics := t.describeLineage(), t.listSnapshotsWithStatistics()
+	holding := t.State.Erasures.FindLastPurge().FindHolding(lineage)
+	others := slices.DeleteFunc(slices.Clone(t.current.Snapshots()), func(s table.Snapshot) bool {
+		return holding[s.SnapshotID]
+	})
+	if err := t.indexManifests(ctx, others); err != nil {
+		return purge, false, err
+	}
+	for m := range t.listManifests(others) {
+		if isKnown, err := p.examineManifest(ctx, m); err != nil || !isKnown {
+			return purge, false, err
 		}
 	}
-	if err := t.indexFiles(ctx); err != nil {
-		return nil, false, err
-	}
-	listsHolder := map[string]bool{}
-	for manifest, files := range t.index.files {
-		listsHolder[manifest] = slices.ContainsFunc(files, func(location string) bool { return p.holds[location] })
-	}
-	holding = map[int64]bool{}
-	for _, s := range snapshots {
-		if slices.ContainsFunc(t.index.manifests[s.SnapshotID], func(m iceberg.ManifestFile) bool {
-			return listsHolder[m.FilePath()]
-		}) {
+	holds := func(m iceberg.ManifestFile) bool { return p.holds[m.FilePath()] }
+	for _, s := range others {
+		if hasStatistics[s.SnapshotID] || slices.ContainsFunc(t.index.manifests[s.SnapshotID], holds) {
 			holding[s.SnapshotID] = true
 		}
 	}
-	return holding, true, nil
+	purge = ledger.NewPurge(lineage, holding)
+	purge.Count, purge.AwaitsCatalog = int64(len(p.erasures)), t.isMaintainedByCatalog()
+	return purge, true, nil
+}
+
+// examineManifest notes whether a manifest, or a file in it, can have data of an erased row, unless
+// it runs out of time. The bounds of a live file without such rows are those of other rows.
+func (p *pass) examineManifest(ctx context.Context, m iceberg.ManifestFile) (isKnown bool, _ error) {
+	if _, isKnown := p.holds[m.FilePath()]; isKnown {
+		return true, nil
+	}
+	t := p.table
+	files, holds := &libraryIO{ctx: ctx, place: t.current.place}, false
+	for entry, err := range m.Entries(files, !t.hasForeignDeletions(m)) {
+		if err != nil {
+			return false, files.explain(err)
+		}
+		f := entry.DataFile()
+		_, isExamined := p.holds[f.FilePath()]
+		switch {
+		case entry.Status() == iceberg.EntryStatusDELETED:
+			holds = t.entryHasData(f)
+		case !isExamined && p.isOutOfTime():
+			return false, nil
+		default:
+			if holds, err = p.examine(ctx, f); err != nil {
+				return false, err
+			}
+		}
+		if holds {
+			break
+		}
+	}
+	p.holds[m.FilePath()] = holds
+	return true, nil
 }

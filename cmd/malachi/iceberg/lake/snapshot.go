@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"time"
 
@@ -47,7 +48,8 @@ func (a *Attempt) writeSnapshot(ctx context.Context) (*table.Snapshot, error) {
 	if len(w.removed) != len(a.removed) {
 		return nil, errors.New("the table lists a file twice, or lacks one that it listed")
 	}
-	if err := w.writeManifest(ctx, a.base.DefaultPartitionSpec(), w.carried, a.added); err != nil {
+	spec := a.base.DefaultPartitionSpec()
+	if err := w.writeManifest(ctx, iceberg.ManifestContentData, spec, w.carried, a.added); err != nil {
 		return nil, err
 	}
 	var list bytes.Buffer
@@ -61,7 +63,8 @@ func (a *Attempt) writeSnapshot(ctx context.Context) (*table.Snapshot, error) {
 	return s, a.base.place.write(ctx, key, list.Bytes())
 }
 
-// inherit takes over the parent's manifests. It rewrites those that list a removed file.
+// inherit takes over the parent's manifests. It rewrites those that list a removed file, and those
+// in which another engine describes a file that it has removed.
 func (w *snapshotWriter) inherit(ctx context.Context, parent *table.Snapshot) error {
 	a := w.attempt
 	inherited, err := parent.Manifests(w.files)
@@ -79,17 +82,20 @@ func (w *snapshotWriter) inherit(ctx context.Context, parent *table.Snapshot) er
 	}
 	merges := small >= maxSmallManifests || len(a.removed) > 0
 	for _, m := range inherited {
-		if m.ManifestContent() != iceberg.ManifestContentData || !merges || (!isSmall(m) && len(a.removed) == 0) {
+		isMerged := merges && isSmall(m) && m.ManifestContent() == iceberg.ManifestContentData
+		// The bounds of a deleted entry can be all that is left of an erased row (INV-I2).
+		isOutdated := a.table.hasForeignDeletions(m)
+		if !isMerged && !isOutdated && len(a.removed) == 0 {
 			w.manifests = append(w.manifests, m)
 			continue
 		}
 		entries, hasRemoved, err := w.readEntries(m)
 		switch {
 		case err != nil:
-		case isSmall(m):
+		case isMerged:
 			w.carried = append(w.carried, entries...)
-		case hasRemoved:
-			err = w.writeManifest(ctx, int(m.PartitionSpecID()), entries, nil)
+		case hasRemoved || isOutdated:
+			err = w.writeManifest(ctx, m.ManifestContent(), int(m.PartitionSpecID()), entries, nil)
 		default:
 			w.manifests = append(w.manifests, m)
 		}
@@ -108,6 +114,10 @@ func (w *snapshotWriter) readEntries(m iceberg.ManifestFile) (all []iceberg.Mani
 		}
 		if f := entry.DataFile(); w.attempt.removed[f.FilePath()] {
 			hasRemoved, w.removed = true, append(w.removed, f)
+			// The entry would outlast the file, and carryEntry removes only a data file's bounds.
+			if f.ContentType() != iceberg.EntryContentData || int(f.SpecID()) != w.attempt.base.DefaultPartitionSpec() {
+				continue
+			}
 		}
 		all = append(all, entry)
 	}
@@ -115,7 +125,8 @@ func (w *snapshotWriter) readEntries(m iceberg.ManifestFile) (all []iceberg.Mani
 }
 
 func (w *snapshotWriter) writeManifest(
-	ctx context.Context, specID int, inherited []iceberg.ManifestEntry, added []iceberg.DataFile,
+	ctx context.Context, content iceberg.ManifestContent, specID int, inherited []iceberg.ManifestEntry,
+	added []iceberg.DataFile,
 ) error {
 	a, spec := w.attempt, w.attempt.base.PartitionSpecByID(specID)
 	if len(inherited)+len(added) == 0 {
@@ -125,7 +136,8 @@ func (w *snapshotWriter) writeManifest(
 		return table.ErrPartitionSpecNotFound
 	}
 	var file bytes.Buffer
-	out, err := iceberg.NewManifestWriter(formatVersion, &file, *spec, a.schema, w.id)
+	out, err := iceberg.NewManifestWriter(formatVersion, &file, *spec, a.schema, w.id,
+		iceberg.WithManifestWriterContent(content))
 	if err != nil {
 		return err
 	}
@@ -180,7 +192,9 @@ func (w *snapshotWriter) summarize(parent *table.Snapshot) *table.Summary {
 		for _, f := range w.removed {
 			less += measure(f)
 		}
-		out[added] = strconv.FormatInt(more, 10)
+		if added != "" {
+			out[added] = strconv.FormatInt(more, 10)
+		}
 		if less > 0 {
 			out[removed] = strconv.FormatInt(less, 10)
 		}
@@ -188,13 +202,29 @@ func (w *snapshotWriter) summarize(parent *table.Snapshot) *table.Summary {
 			out[total] = strconv.FormatInt(max(before, 0)+more-less, 10)
 		}
 	}
-	count("added-data-files", "deleted-data-files", "total-data-files", func(iceberg.DataFile) int64 { return 1 })
-	count("added-records", "deleted-records", "total-records", iceberg.DataFile.Count)
+	const (
+		data      = iceberg.EntryContentData
+		positions = iceberg.EntryContentPosDeletes
+		values    = iceberg.EntryContentEqDeletes
+	)
+	one, rows := func(iceberg.DataFile) int64 { return 1 }, iceberg.DataFile.Count
+	count("added-data-files", "deleted-data-files", "total-data-files", measureOnly(one, data))
+	count("added-records", "deleted-records", "total-records", measureOnly(rows, data))
 	count("added-files-size", "removed-files-size", "total-files-size", iceberg.DataFile.FileSizeBytes)
-	for _, total := range []string{"total-delete-files", "total-position-deletes", "total-equality-deletes"} {
-		if before := previous.GetInt64(total, -1); parent == nil || before >= 0 {
-			out[total] = strconv.FormatInt(max(before, 0), 10)
-		}
-	}
+	count("", "removed-delete-files", "total-delete-files", measureOnly(one, positions, values))
+	count("", "removed-position-deletes", "total-position-deletes", measureOnly(rows, positions))
+	count("", "removed-equality-deletes", "total-equality-deletes", measureOnly(rows, values))
 	return &table.Summary{Operation: w.attempt.operation, Properties: out}
+}
+
+// measureOnly returns a measure that is 0 for files with any other content.
+func measureOnly(
+	measure func(iceberg.DataFile) int64, contents ...iceberg.ManifestEntryContent,
+) func(iceberg.DataFile) int64 {
+	return func(f iceberg.DataFile) int64 {
+		if !slices.Contains(contents, f.ContentType()) {
+			return 0
+		}
+		return measure(f)
+	}
 }

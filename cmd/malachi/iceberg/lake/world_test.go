@@ -5,6 +5,7 @@ package lake_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,10 +40,12 @@ const topicName = "orders"
 
 // topic implements writer.Source. A cursor is the index of a record.
 type topic struct {
-	mu        sync.Mutex
-	records   []client.Record
-	start     int // the records before it are trimmed
-	group     int
+	mu      sync.Mutex
+	records []client.Record
+	start   int // the records before it are trimmed
+	group   int
+	// passed is the group's highest position. The markers before it have expired.
+	passed    int
 	isDeleted bool
 	schemas   []schema.Compiled // an ID is a position
 	// afterCommit, if not nil, is called once, when the table's position is committed to its group.
@@ -104,30 +107,39 @@ func (s *topic) MoveGroup(_ context.Context, _, _, cursor string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.group, _ = strconv.Atoi(cursor)
+	s.passed = max(s.passed, s.group)
 	return nil
 }
 
 func (s *topic) Consume(_ string, cfg client.ConsumeConfig) (writer.Consumer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := &consumer{cfg: cfg, records: s.records, start: s.start, next: s.start, isDeleted: s.isDeleted}
-	if cfg.Until != (client.Start{}) {
-		c.records = nil
+	c := &consumer{
+		cfg: cfg, records: s.records, start: s.start, next: s.start, passed: s.passed, isDeleted: s.isDeleted,
 	}
-	for i := len(s.records); i >= 0 && cfg.From != (client.Start{}); i-- {
-		if cfg.From == client.Cursor(strconv.Itoa(i)) {
-			c.next = i
-			break
-		}
+	if cfg.Until != (client.Start{}) {
+		c.records = s.records[:s.findIndex(cfg.Until)]
+	}
+	if cfg.From != (client.Start{}) {
+		c.next = s.findIndex(cfg.From)
 	}
 	return c, nil
 }
 
+// findIndex returns 0 for a position that is not a cursor.
+func (s *topic) findIndex(position client.Start) int {
+	i := len(s.records)
+	for i > 0 && position != client.Cursor(strconv.Itoa(i)) {
+		i--
+	}
+	return i
+}
+
 type consumer struct {
-	cfg         client.ConsumeConfig
-	records     []client.Record
-	start, next int
-	isDeleted   bool
+	cfg                 client.ConsumeConfig
+	records             []client.Record
+	start, next, passed int
+	isDeleted           bool
 }
 
 func (c *consumer) Cursor() string { return strconv.Itoa(c.next) }
@@ -144,8 +156,13 @@ func (c *consumer) Records(ctx context.Context) iter.Seq2[client.Record, error] 
 		}
 		for c.next < len(c.records) {
 			c.next++
-			if !yield(c.records[c.next-1], nil) {
+			r := c.records[c.next-1]
+			isExpired := r.EraseMarker && c.next <= c.passed
+			if !isExpired && !yield(r, nil) {
 				return
+			}
+			if c.cfg.OnPage == nil {
+				continue
 			}
 			if err := errors.Join(ctx.Err(), c.cfg.OnPage()); err != nil {
 				yield(client.Record{}, err)
@@ -160,6 +177,8 @@ type world struct {
 	topic
 	store  *memstore.Store
 	server *lake.Server // nil if the bucket is the catalog
+	// location is the bucket's, or "" for an ordinary one.
+	location string
 
 	logMu sync.Mutex
 	log   []string
@@ -191,7 +210,7 @@ func (w *world) say(format string, args ...any) {
 }
 
 func (w *world) connect(b objectstore.Bucket, send func(context.Context, func() error) error) lake.Catalog {
-	root := lake.Place{Bucket: b, Location: "s3://lake"}
+	root := lake.Place{Bucket: b, Location: cmp.Or(w.location, "s3://lake")}
 	if w.server != nil {
 		return lake.Uncompressed{w.server.Connect(root, send)}
 	}
@@ -349,7 +368,7 @@ func (w *world) writeObject(key, text string) {
 // findText returns the objects that hold a text.
 func (w *world) findText(text string) []string {
 	return slices.DeleteFunc(w.listObjects(), func(key string) bool {
-		return !bytes.Contains(w.readObject(key), []byte(text))
+		return !bytes.Contains(w.readWithBounds(key), []byte(text))
 	})
 }
 

@@ -1,12 +1,10 @@
 package ledger
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"time"
 )
-
-// GatherTime is how long erase markers wait for others, because a pass reads all keys of the table.
-const GatherTime = 5 * time.Minute
 
 // Erasure asks to remove the earlier rows of a key. It holds only the key's digest.
 type Erasure struct {
@@ -15,47 +13,29 @@ type Erasure struct {
 	MatchesText bool `json:"matches_text,omitempty"`
 	// Before is the `_sequence` of the first row that followed the request.
 	Before int64 `json:"before"`
-	// Partition and AppendTime are those of the marker, if it is in a Kafka partition.
-	Partition  *int64    `json:"partition,omitempty"`
+	// IsRestored means that the marker was read a second time. Ranges are read in no fixed order,
+	// so Before is then only a lower limit.
+	IsRestored bool `json:"restored,omitempty"`
+	// Marker is the ID of the erase marker. It is empty for a request by hand, and in version 1.
+	Marker string `json:"marker,omitempty"`
+	// Partition is the marker's Kafka partition, or nil.
+	Partition *int64 `json:"partition,omitempty"`
+	// AppendTime is the marker's. Version 1 has it only with a partition.
 	AppendTime time.Time `json:"append_time,omitzero"`
 	// Requested is when the table has learned of the erasure.
 	Requested time.Time `json:"requested"`
+}
+
+// Equal reports whether two erasures are the same request, and remove the same rows.
+func (e Erasure) Equal(other Erasure) bool {
+	return bytes.Equal(e.Digest, other.Digest) && e.MatchesText == other.MatchesText && e.Before == other.Before &&
+		e.IsRestored == other.IsRestored && e.Marker == other.Marker && e.Requested.Equal(other.Requested)
 }
 
 // DigestOf returns the value of Erasure.Digest for a key.
 func DigestOf(key []byte) []byte {
 	sum := sha256.Sum256(key)
 	return sum[:]
-}
-
-// Pending describes the erasures that are not complete. They are in a file of their own, because
-// old metadata would keep their digests.
-type Pending struct {
-	// Done counts the complete erasures. They complete in the order of their requests.
-	Done  int64 `json:"done"`
-	Count int64 `json:"count"`
-	// File is relative to the table's location.
-	File  string    `json:"file,omitempty"`
-	Since time.Time `json:"since,omitzero"`
-	// IsUrgent means that a person waits for one of them.
-	IsUrgent bool `json:"urgent,omitempty"`
-}
-
-// With returns p for the erasures that a file lists, after some more are complete.
-func (p Pending) With(file string, listed []Erasure, completed int64) Pending {
-	next := Pending{Done: p.Done + completed, Count: int64(len(listed))}
-	if len(listed) > 0 {
-		next.File, next.Since, next.IsUrgent = file, listed[0].Requested, p.IsUrgent
-	}
-	return next
-}
-
-// Total counts the complete and the pending erasures.
-func (p Pending) Total() int64 { return p.Done + p.Count }
-
-// IsDue reports whether a pass should start.
-func (p Pending) IsDue(now time.Time) bool {
-	return p.Count > 0 && (p.IsUrgent || now.Sub(p.Since).Abs() >= GatherTime)
 }
 
 // Row has the columns that decide whether a row is erased.
@@ -124,12 +104,12 @@ func (s *ErasureSet) IsUnmatched(key []byte) bool {
 }
 
 // follows reports whether the erasure came after a row. A key can be written again afterwards.
-func (e *Erasure) follows(r *Row) bool {
+func (e Erasure) follows(r *Row) bool {
+	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
 	if e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition {
-		return r.Sequence < e.Before
+		return r.Sequence < e.Before || (e.IsRestored && !r.AppendTime.After(at))
 	}
 	// Partitions have no mutual order, so a new record can be read before the marker of another
 	// partition, and an old one after it. Only the time tells them apart.
-	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
-	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && r.Sequence < e.Before)
+	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && (r.Sequence < e.Before || e.IsRestored))
 }

@@ -53,7 +53,7 @@ type State struct {
 
 // Gap describes records that the topic no longer had.
 type Gap struct {
-	// Kind is "trimmed", "lost", "damaged", or "compacted" for missed tombstones.
+	// Kind is "trimmed", "lost", "damaged", "compacted" for missed tombstones, or LostErasures.
 	Kind    string `json:"kind"`
 	Range   string `json:"range,omitempty"`
 	Offsets int64  `json:"offsets"` // -1 if unknown
@@ -75,7 +75,7 @@ func Parse(property, topic string) (s State, _ error) {
 	case s.Version > Version:
 		return s, fmt.Errorf("the table's state has version %d: upgrade malachi-iceberg: %w",
 			s.Version, storage.ErrNewerFormat)
-	case err != nil || s.Version < 1 || min(s.Commit, s.Rows, s.Erasures.Done, s.Erasures.Count) < 0:
+	case err != nil || s.Version < 1 || min(s.Commit, s.Rows, s.Erasures.Done, s.Erasures.CountListed()) < 0:
 		return s, fmt.Errorf("the table's property %s is damaged: set it to its last value: %w", Property, ErrUnfit)
 	case s.Topic != topic:
 		return s, fmt.Errorf("the table belongs to topic %q, whose name gives the same table name: "+
@@ -101,13 +101,29 @@ func (s *State) AddGap(g Gap) {
 }
 
 // FindOldestErasure returns since when the table may hold rows that must be erased, or the zero
-// time.
+// time. The normal wait for a catalog's expiry does not count, so the time can be in the future.
 func (s *State) FindOldestErasure() time.Time {
-	since := s.UncheckedSince
-	if s.Erasures.Count > 0 && (since.IsZero() || s.Erasures.Since.Before(since)) {
-		return s.Erasures.Since
+	times := []time.Time{s.UncheckedSince, s.Erasures.Since}
+	for _, purge := range s.Erasures.Purges {
+		if purge.AwaitsCatalog {
+			purge.Since = purge.Since.Add(CatalogExpiryTime)
+		}
+		times = append(times, purge.Since)
 	}
-	return since
+	times = slices.DeleteFunc(times, time.Time.IsZero)
+	if len(times) == 0 {
+		return time.Time{}
+	}
+	return slices.MinFunc(times, time.Time.Compare)
+}
+
+// FindGroupCursor returns the position of the table's consumer group. The topic keeps the markers
+// after that position, from which a deleted list of erasures is restored (INV-I2).
+func (s *State) FindGroupCursor() string {
+	if s.Erasures.Origin != nil {
+		return s.Erasures.Origin.Cursor
+	}
+	return s.Cursor
 }
 
 // CheckHistory refuses a table that was rolled back, because a rollback keeps the properties: the

@@ -3,6 +3,7 @@ package writer
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/malachilog/malachi/client"
@@ -131,11 +132,18 @@ func (r *reading) read(ctx context.Context, yield func(lake.Row) bool) {
 
 // addMarker stores no row, because that would keep the key.
 func (r *reading) addMarker(marker *client.Record) {
-	e := ledger.Erasure{Digest: ledger.DigestOf(marker.Key), Before: r.state.Rows, Requested: time.Now().UTC()}
-	if marker.Partition != nil {
-		e.Partition, e.AppendTime = new(int64(*marker.Partition)), marker.AppendTime.UTC()
-	}
+	e := describeMarker(marker)
+	e.Before, e.Requested = r.state.Rows, time.Now().UTC()
 	r.erasures = append(r.erasures, e)
+}
+
+// describeMarker returns the part of an erasure that the marker itself has.
+func describeMarker(marker *client.Record) ledger.Erasure {
+	e := ledger.Erasure{Digest: ledger.DigestOf(marker.Key), Marker: marker.ID, AppendTime: marker.AppendTime.UTC()}
+	if marker.Partition != nil {
+		e.Partition = new(int64(*marker.Partition))
+	}
+	return e
 }
 
 func (r *reading) addGap(g client.Gap) {
@@ -154,6 +162,9 @@ func describeGap(g ledger.Gap) string {
 		return "compaction removed tombstones before the table had them, so deleted keys can appear to exist"
 	case "damaged":
 		return "a damaged batch was skipped"
+	case ledger.LostErasures:
+		return fmt.Sprintf("the table has lost %s, requested since %s, because another program deleted their list",
+			terminal.Count(g.Offsets, "pending erasure"), g.Time.Format(time.RFC3339))
 	}
 	return terminal.GapText(client.Gap{Lost: g.Kind == "lost", Range: g.Range, Offsets: g.Offsets})
 }
