@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/lake"
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/writer"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testutil/testseed"
@@ -110,11 +112,13 @@ func (p *process) Delete(ctx context.Context, keys []string) []error {
 	return slices.Repeat([]error{err}, len(keys))
 }
 
-// simulation runs two writers, and a person who erases keys, against one table.
+// simulation runs two writers, a person who erases keys, and another engine against one table.
 type simulation struct {
 	*world
 	// ignoresConditions breaks the store, for a negative control.
 	ignoresConditions bool
+	// ignoresGroup lets the topic's markers expire once the table has read them, for another one.
+	ignoresGroup bool
 
 	diceMu    sync.Mutex
 	dice      *rand.Rand
@@ -122,6 +126,9 @@ type simulation struct {
 	processes [2]*process
 	// byHand has the keys that a person has erased. They are never written again.
 	byHand map[string]bool
+	// unfinished has the keys whose erasure by hand has stayed pending. Only these can become a
+	// gap.
+	unfinished [][]byte
 }
 
 func (s *simulation) roll(n int) int {
@@ -151,19 +158,45 @@ func (s *simulation) restart(i int) {
 func (s *simulation) step() {
 	key := "key-" + strconv.Itoa(s.roll(30))
 	switch dice := s.roll(100); {
-	case dice < 80 && !s.byHand[key]:
+	case dice < 65 && !s.byHand[key]:
 		s.write(key, "other")
-	case dice < 80:
-	case dice < 87:
+	case dice < 65:
+	case dice < 73:
 		s.erase(key)
-	case dice < 97:
+	case dice < 83:
 		s.restart(s.roll(len(s.processes)))
+	case dice < 96:
+		s.maintain()
 	case s.hasAllRecords():
 		s.byHand[key] = true
-		check(s.t, writer.EraseByHand(s.t.Context(), lake.NewTable(s.catalog(), topicName),
-			writer.Request{Keys: [][]byte{[]byte(key)}}, s.deps(nil)))
+		if err := s.eraseByHand(requestKey(key)); errors.Is(err, exit.ErrPartly) {
+			s.unfinished = append(s.unfinished, []byte(key))
+		} else if !errors.Is(err, exit.ErrCheck) { // which findViolation judges
+			check(s.t, err)
+		}
 	}
-	synctest.Sleep(time.Duration(s.roll(90_000)) * time.Millisecond)
+	synctest.Sleep(time.Duration(1+s.roll(90_000)) * time.Millisecond)
+}
+
+// maintain does one job of another engine.
+func (s *simulation) maintain() {
+	if s.ignoresConditions || s.load().State.Rows == 0 {
+		return
+	}
+	switch s.roll(4) {
+	case 0:
+		s.withBounds(s.compact)
+	case 1:
+		s.expireSnapshots(time.Millisecond)
+	default:
+		s.removeOrphans()
+	}
+	if s.ignoresGroup {
+		cursor, _ := strconv.Atoi(s.load().State.Cursor)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.passed = max(s.passed, cursor)
+	}
 }
 
 func (s *simulation) hasAllRecords() bool {
@@ -195,6 +228,9 @@ func (s *simulation) run(steps int) error {
 	s.write("last") // so that no attempt can commit any more
 	if err := errors.Join(s.sync(), s.findViolation()); err != nil {
 		return err
+	}
+	if !s.load().State.UncheckedSince.IsZero() {
+		check(s.t, s.eraseByHand(writer.Request{Keys: s.unfinished, AcceptsGaps: true}))
 	}
 	if state := s.load().State; state.Cursor != strconv.Itoa(len(s.records)) || state.Erasures.Count > 0 {
 		return fmt.Errorf("the last run has ended at %+v", state)
@@ -230,6 +266,13 @@ func (s *simulation) findViolation() error {
 	if s.group > cursor {
 		return fmt.Errorf("INV-I2: the group is at %d, and the table at %d", s.group, cursor)
 	}
+	if lost := t.State.Erasures.Lost; lost > int64(len(s.unfinished)) {
+		return fmt.Errorf("INV-I2: %d erasures were lost, although the topic should have kept their markers", lost)
+	}
+	isComplete := t.State.Erasures.Count == 0 && t.State.UncheckedSince.IsZero()
+	holders := s.findValues(func(key string) bool {
+		return isComplete && needed[strings.TrimPrefix(key, topicName+"/")]
+	})
 	for i, r := range s.records {
 		isErased := s.isErased(i, cursor)
 		switch n := counts[r.ID]; {
@@ -237,15 +280,27 @@ func (s *simulation) findViolation() error {
 			return fmt.Errorf("INV-I1: record %d has %d rows, with the cursor %d", i, n, cursor)
 		case n == 0 && i < cursor && !r.EraseMarker && !isErased:
 			return fmt.Errorf("INV-I1: record %d is missing, with the cursor %d", i, cursor)
-		case isErased && t.State.Erasures.Count == 0:
-			for _, key := range s.findText(tagValue(i)) {
-				if needed[strings.TrimPrefix(key, topicName+"/")] {
-					return fmt.Errorf("INV-I2: all erasures are complete, but %s has record %d", key, i)
-				}
-			}
+		case isErased && holders[tagValue(i)] != "":
+			return fmt.Errorf("INV-I2: all erasures are complete, but %s has record %d", holders[tagValue(i)], i)
 		}
 	}
 	return nil
+}
+
+var valuePattern = regexp.MustCompile(`<value \d+>`)
+
+// findValues returns an object for each value that some objects hold.
+func (s *simulation) findValues(isWanted func(key string) bool) map[string]string {
+	holders := map[string]string{}
+	for _, key := range s.listObjects() {
+		if !isWanted(key) {
+			continue
+		}
+		for _, value := range valuePattern.FindAll(s.readWithBounds(key), -1) {
+			holders[string(value)] = key
+		}
+	}
+	return holders
 }
 
 func (s *simulation) isErased(index, cursor int) bool {
@@ -259,13 +314,14 @@ func (s *simulation) isErased(index, cursor int) bool {
 }
 
 func (s *simulation) findLeftovers() error {
+	holders := s.findValues(func(string) bool { return true })
 	for i := range s.records {
-		if !s.isErased(i, len(s.records)) {
-			continue
+		if key := holders[tagValue(i)]; key != "" && s.isErased(i, len(s.records)) {
+			return fmt.Errorf("INV-I2: record %d was erased, but is still in %s", i, key)
 		}
-		if keys := s.findText(tagValue(i)); len(keys) > 0 {
-			return fmt.Errorf("INV-I2: record %d was erased, but is still in %v", i, keys)
-		}
+	}
+	if keys := s.findText(`"sha256"`); len(keys) > 0 {
+		return fmt.Errorf("INV-I2: all erasures are complete, but %v have digests", keys)
 	}
 	if s.readObject("orders/data/notes.txt") == nil {
 		return errors.New("INV-I3: a file of someone else was deleted")
@@ -300,6 +356,17 @@ func TestSimulationNoticesAStoreThatIgnoresConditions(t *testing.T) {
 	for seed := range uint64(30) {
 		err := runSimulation(t, seed, func(s *simulation) { s.ignoresConditions = true })
 		if err != nil && strings.HasPrefix(err.Error(), "INV-") {
+			t.Logf("seed %d: %v", seed, err)
+			return
+		}
+	}
+	t.Error("no seed has found a violation")
+}
+
+func TestSimulationNoticesMarkersThatExpireBeforeAnOrphanCleanup(t *testing.T) {
+	for seed := range uint64(30) {
+		err := runSimulation(t, seed, func(s *simulation) { s.ignoresGroup = true })
+		if err != nil && strings.Contains(err.Error(), "erasures were lost") {
 			t.Logf("seed %d: %v", seed, err)
 			return
 		}
