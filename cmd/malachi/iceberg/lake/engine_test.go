@@ -101,30 +101,34 @@ func (w *world) parseBatch(fields []iceberg.NestedField, rows string) arrow.Reco
 	return batch
 }
 
-// deleteByEquality hides today's rows of a key, as Flink does.
-func (w *world) deleteByEquality(key string) {
+// writeEqualityDelete returns a file that hides today's rows of a key, as Flink writes it.
+func (w *world) writeEqualityDelete(key string) iceberg.DataFile {
 	w.t.Helper()
 	keyField, _ := w.engine().Schema().FindFieldByName("_key")
 	timeField, _ := w.engine().Schema().FindFieldByName("_append_time")
 	batch := w.parseBatch([]iceberg.NestedField{keyField, timeField},
 		fmt.Sprintf(`[{"_key":%q,"_append_time":%q}]`, key, time.Now().UTC().Format(time.RFC3339)))
-	w.change(func(tx *table.Transaction) error {
-		return tx.CommitEqualityDeletes(w.t.Context(), []int{keyField.ID},
-			func(yield func(arrow.RecordBatch, error) bool) { yield(batch, nil) }, nil)
-	})
+	files, err := w.engine().NewTransaction().WriteEqualityDeletes(w.t.Context(), []int{keyField.ID},
+		func(yield func(arrow.RecordBatch, error) bool) { yield(batch, nil) })
+	check(w.t, err)
+	return files[0]
 }
 
-// deleteWithRow hides the first row of the table's only data file, and stores its key again.
-func (w *world) deleteWithRow(key string) {
+// writePositionDelete returns a file that hides the first row of the table's only data file. It
+// also stores the row's key, unless that is "".
+func (w *world) writePositionDelete(key string) iceberg.DataFile {
 	w.t.Helper()
 	files, err := w.load().ListCurrentFiles(w.t.Context())
 	check(w.t, err)
-	keyField, _ := w.engine().Schema().FindFieldByName("_key")
-	row := iceberg.NestedField{
-		ID: 2147483544, Name: "row", Type: &iceberg.StructType{FieldList: []iceberg.NestedField{keyField}},
+	fields, cells := iceberg.PositionalDeleteSchema.Fields(), fmt.Sprintf(`"file_path":%q,"pos":0`, files[0].FilePath())
+	if key != "" {
+		keyField, _ := w.engine().Schema().FindFieldByName("_key")
+		fields = append(fields, iceberg.NestedField{
+			ID: 2147483544, Name: "row", Type: &iceberg.StructType{FieldList: []iceberg.NestedField{keyField}},
+		})
+		cells += fmt.Sprintf(`,"row":{"_key":%q}`, key)
 	}
-	batch := w.parseBatch(append(iceberg.PositionalDeleteSchema.Fields(), row),
-		fmt.Sprintf(`[{"file_path":%q,"pos":0,"row":{"_key":%q}}]`, files[0].FilePath(), key))
+	batch := w.parseBatch(fields, "[{"+cells+"}]")
 	var data bytes.Buffer
 	rows := array.NewTableFromRecords(batch.Schema(), []arrow.RecordBatch{batch})
 	check(w.t, pqarrow.WriteTable(rows, &data, 1, nil, pqarrow.DefaultWriterProps()))
@@ -133,8 +137,13 @@ func (w *world) deleteWithRow(key string) {
 		"s3://lake/orders/data/deletes.parquet", iceberg.ParquetFile, files[0].Partition(), nil, nil, 1,
 		int64(data.Len()))
 	check(w.t, err)
+	return described.Build()
+}
+
+func (w *world) commitDeletes(files ...iceberg.DataFile) {
+	w.t.Helper()
 	w.change(func(tx *table.Transaction) error {
-		return tx.NewRowDelta(nil).AddDeletes(described.Build()).Commit(w.t.Context())
+		return tx.NewRowDelta(nil).AddDeletes(files...).Commit(w.t.Context())
 	})
 }
 

@@ -261,9 +261,9 @@ func TestErasureRemovesWhatOtherEnginesHaveCopied(t *testing.T) {
 		},
 		"equality deletes": func(w *world) {
 			dropRows(w)
-			w.withBounds(func() { w.deleteByEquality("anna") })
+			w.withBounds(func() { w.commitDeletes(w.writeEqualityDelete("anna")) })
 		},
-		"position deletes with rows": func(w *world) { w.deleteWithRow("anna") },
+		"position deletes with rows": func(w *world) { w.commitDeletes(w.writePositionDelete("anna")) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T, w *world) {
@@ -284,16 +284,21 @@ func TestErasureRemovesWhatOtherEnginesHaveCopied(t *testing.T) {
 func TestErasureRevivesNoRowOfARemovedDeleteFile(t *testing.T) {
 	inv.Covers(t, "INV-I2")
 	simulate(t, func(t *testing.T, w *world) {
+		w.write("dora", "emil")
+		check(t, w.sync())
+		positions := w.writePositionDelete("")
+		synctest.Sleep(day)
 		w.write("bob", "carl")
 		check(t, w.sync())
-		w.deleteByEquality("bob")
+		// The first file stays, although the other file in its manifest goes.
+		w.commitDeletes(positions, w.writeEqualityDelete("bob"))
 		w.write("anna", "bob")
 		w.erase("anna")
 		check(t, w.sync())
-		w.wantRows("carl 1; bob 3", "_key", "_id")
+		w.wantRows("emil 1; carl 3; bob 5", "_key", "_id")
 		summary := w.engine().CurrentSnapshot().Summary.Properties
-		if summary["total-records"] != "2" || summary["total-delete-files"] != "0" {
-			t.Errorf("the summary is %v, want 2 records and no delete file", summary)
+		if summary["total-records"] != "4" || summary["total-delete-files"] != "1" {
+			t.Errorf("the summary is %v, want 4 records and 1 delete file", summary)
 		}
 	})
 }
