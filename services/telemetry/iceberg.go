@@ -31,7 +31,8 @@ func declareIceberg(s *instrumentSet, read func() IcebergTotals) func(metric.Obs
 	failed := s.newGauge("malachi.iceberg.failed_tables", "{table}", "Tables whose last update has failed.")
 	lag := s.newSeconds("malachi.iceberg.lag", "The longest time since a table had all records of its topic.")
 	age := s.newSeconds("malachi.iceberg.erasure_age",
-		"The age of the oldest pending erasure, or of the oldest gap that can hide one.")
+		"The age of the oldest pending erasure, or of the oldest gap that can hide one. "+
+			"It omits seven days of waiting for S3 Tables to expire snapshots.")
 	return func(o metric.Observer) {
 		t := read()
 		o.ObserveInt64(records, t.Records)
