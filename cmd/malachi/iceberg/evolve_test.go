@@ -56,10 +56,11 @@ type exportRun struct {
 
 // runRound returns the topics that have passed. The others would only repeat their failures.
 func (f *fixture) runRound(topics []*evolvingTopic, isLast bool) (passed []*evolvingTopic) {
-	var directories []string
+	var directories, names []string
 	exports := map[*evolvingTopic][]exportRun{}
 	for _, e := range topics {
 		e.advance()
+		names = append(names, e.name)
 		exports[e] = []exportRun{e.export(false)}
 		if isLast {
 			exports[e] = append(exports[e], e.export(true))
@@ -69,8 +70,10 @@ func (f *fixture) runRound(topics []*evolvingTopic, isLast bool) (passed []*evol
 			directories = append(directories, run.directory)
 		}
 	}
-	if out, err := f.command(f.t.Context(), "sync", "*", "--to", f.lake).CombinedOutput(); err != nil {
-		f.t.Errorf("sync: got %v, want success:\n%s", err, out)
+	sync := f.command(f.t.Context(), "sync", strings.Join(names, ","), "--to", f.lake)
+	if out, err := sync.CombinedOutput(); err != nil {
+		lines := slices.Collect(strings.Lines(string(out)))
+		f.t.Errorf("sync: got %v, want success; its last lines are:\n%s", err, lines[max(0, len(lines)-3):])
 	}
 	found := f.readColumns(directories...)
 	stopped := 0

@@ -122,18 +122,24 @@ def read_rows(db: duckdb.DuckDBPyConnection, directory: Path) -> Json:
     }
 
 
-def main() -> None:
+def connect() -> duckdb.DuckDBPyConnection:
     db = duckdb.connect(config={"autoinstall_known_extensions": False, "threads": 1})
     db.execute("SET TimeZone = 'UTC'")
     for name in ("avro", "iceberg"):
         import_extension(name, con=db)
         db.load_extension(name)
+    return db
+
+
+def main() -> None:
+    db = connect()
     results = {}
     for directory in sys.argv[1:]:
         try:
             results[directory] = read_rows(db, Path(directory))
         except duckdb.Error as error:
-            results[directory] = {"failure": str(error)}
+            results[directory] = {"failure": str(error).partition("\n")[0]}
+            db = connect()  # an internal error makes the database unusable
     json.dump(results, sys.stdout)
 
 
