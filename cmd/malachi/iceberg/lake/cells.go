@@ -86,6 +86,9 @@ func (m *cellMap) appendCell(builder array.Builder, cell any) {
 	}
 	switch b := builder.(type) {
 	case *array.StringBuilder:
+		if at, isTime := cell.(time.Time); isTime {
+			cell = rows.FormatTimeOfDay(at)
+		}
 		b.Append(cell.(string))
 	case *array.BinaryBuilder:
 		b.Append(cell.([]byte))
@@ -160,6 +163,9 @@ func (m *cellMap) readCell(from arrow.Array, i int) any {
 	}
 	switch a := from.(type) {
 	case *array.String:
+		if m.column.Kind == shape.Time {
+			return rows.ParseTimeOfDay(a.Value(i))
+		}
 		return a.Value(i)
 	case *array.Binary:
 		return a.Value(i)

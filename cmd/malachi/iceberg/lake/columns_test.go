@@ -158,6 +158,48 @@ var evolutions = []evolution{{
 	},
 	"", "",
 }, {
+	"bytes that become a union, and a time of day", schema.Avro,
+	[][]string{{avroRecord(`{"name":"x","type":"bytes"},{"name":"t","type":"int"}`), `{"x":"dGVh","t":3600000}`}, {
+		avroRecord(`{"name":"x","type":["bytes","long"]},{"name":"t","type":{"type":"int","logicalType":"time-millis"}}`),
+		`{"x":1,"t":"02:00:00"}`,
+	}},
+	"", "",
+}, {
+	"a rename to the name that another record has", schema.Avro,
+	[][]string{{
+		`[` + nestedRecord("A", `{"name":"x","type":"int"}`) + `,` + nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
+		`{"x":1}`, `{"y":2}`,
+	}, {
+		`[{"type":"record","name":"A2","aliases":["A"],"fields":[{"name":"y","type":"int","aliases":["x"]}]},` +
+			nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
+		`{"A2":{"y":3}}`, `{"B":{"y":4}}`,
+	}, {
+		`[` + nestedRecord("A2", `{"name":"y","type":"int"},{"name":"n","type":"int","default":7}`) + `,` +
+			nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
+		`{"y":5,"n":0}`,
+	}},
+	"", "",
+}, {
+	"a reused number in a message that becomes a list", schema.Protobuf,
+	[][]string{
+		{proto(`message M { message I { optional int32 old = 2; } I i = 1; }`), `{"i":{"old":1}}`},
+		{proto(`message M { message I { optional int32 z = 3; } I i = 1; }`)},
+		{proto(`message M { message I { optional int32 price = 2; } I i = 1; }`), `{"i":{"price":100}}`},
+		{proto(`message M { message I { optional int32 price = 2; } repeated I i = 1; }`), `{"i":[]}`},
+	},
+	"i list", `[{"old":1,"price":null,"z":null}]; [{"old":null,"price":100,"z":null}]; []`,
+}, {
+	"an open object that gains a property", schema.JSON,
+	[][]string{{`{"type":"object"}`, `{"price":10}`}, {`{"properties":{"price":{"type":"integer"}}}`, `{"price":20}`}},
+	"", "",
+}, {
+	"a map of records that gain a property", schema.JSON,
+	[][]string{
+		{`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"}}}}`, `{"k":{"a":1,"b":2}}`},
+		{`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"},"b":{"type":"integer"}}}}`, `{}`},
+	},
+	"value map", `[{"key":"k","value":{"a":1,"b":2}}]; []`,
+}, {
 	"a field that returns", schema.Avro,
 	[][]string{
 		{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int"}`), `{"z":0,"n":1}`},
@@ -177,9 +219,12 @@ var evolutions = []evolution{{
 
 // The results of these evolutions have columns in an order that depends on that of the records.
 var unorderedResults = map[string][]string{
-	"a default for one record of a union": {"1 (null) In; (null) 5 Out; (null) 4 Out", "n", "c", "_type"},
-	"a number that another field gets":    {"1 (null); (null) 2", "old", "young"},
-	"a member that is declared later":     {"1 web; 2 shop; 0.5 shop", "n", "channel"},
+	"a default for one record of a union":          {"1 (null) In; (null) 5 Out; (null) 4 Out", "n", "c", "_type"},
+	"bytes that become a union, and a time of day": {"01:00:00; 02:00:00", "t"},
+	"a rename to the name that another record has": {"1 7; 2 (null); 3 7; 4 (null); 5 0", "y", "n"},
+	"an open object that gains a property":         {"10; 20", "price"},
+	"a number that another field gets":             {"1 (null); (null) 2", "old", "young"},
+	"a member that is declared later":              {"1 web; 2 shop; 0.5 shop", "n", "channel"},
 }
 
 func (e *evolution) register(w *world) (values [][][]byte) {
@@ -306,6 +351,73 @@ func TestTypeCanChangeAgainDuringARewrite(t *testing.T) {
 		w.writeValues(schema.Avro, avroRecord(`{"name":"cost","aliases":["price"],"type":["double","string"]}`), `{"cost":"free"}`)
 		w.syncSubject()
 		w.wantFields("cost string", `10; 10; 0.5; free`)
+	})
+}
+
+func TestAlternatingVersionsChangeATypeOnce(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	simulate(t, func(t *testing.T, w *world) {
+		narrow := w.encode(t, schema.Avro, avroRecord(`{"name":"x","type":"bytes"}`), `{"x":"dGVh"}`)
+		wide := w.encode(t, schema.Avro, avroRecord(`{"name":"x","type":["bytes","long"]}`), `{"x":1}`)
+		for _, values := range [][][]byte{narrow, wide, narrow, wide} {
+			w.writeEncoded(values)
+			w.syncSubject()
+		}
+		w.wantFields("x string", "dGVh; 1; dGVh; 1")
+	})
+}
+
+func TestSchemasOutsideASubjectAreOrderedByTheirRecords(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		later := w.encode(t, schema.Protobuf, proto(`message M { int32 cost = 1; int32 n = 2; }`), `{"cost":2,"n":5}`)
+		w.writeValues(schema.Protobuf, proto(`message M { int32 price = 1; }`), `{"price":1}`)
+		w.writeEncoded(later)
+		check(t, w.sync())
+		w.wantFields("cost long, n long", "1 0; 2 5")
+	})
+}
+
+func TestDefaultsCannotMakeARowOfAnySize(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		version := func(more string) string {
+			return avroRecord(`{"name":"l","type":{"type":"array","items":` +
+				nestedRecord("I", `{"name":"n","type":"int"}`+more) + `}}`)
+		}
+		old := w.encode(t, schema.Avro, version(""), `{"l":[`+strings.Repeat(`{"n":1},`, 10_000)+`{"n":1}]}`)
+		w.writeEncoded(old)
+		w.syncSubject()
+		w.writeValues(schema.Avro, version(`,{"name":"s","type":"string","default":"`+strings.Repeat("x", 4000)+`"}`), `{"l":[]}`)
+		w.writeEncoded(old)
+		w.syncSubject()
+		const misfit = "the value does not fit its column: see _value"
+		w.wantRows(misfit+"; (null); "+misfit, "_error")
+	})
+}
+
+func TestPendingColumnCannotShareItsNameWithAnotherEnginesColumn(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int"}`), `{"n":1}`)
+		w.syncSubject()
+		w.change(func(tx *table.Transaction) error {
+			return tx.UpdateSchema(true, false).AddColumn([]string{"total"}, iceberg.PrimitiveTypes.Int64, "", false, nil).Commit()
+		})
+		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int"},{"name":"total","type":"int","default":1}`), `{"n":2}`)
+		wantUnfit(t, w.sync(), "rename that column")
+		w.wantRows("1", "n")
+	})
+}
+
+func TestFailingRewriteDoesNotBlockAnErasure(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeWidening(1)
+		w.erase("0")
+		w.afterCommit = func() {
+			w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: "orders/data/", Times: 1})
+		}
+		if err := w.sync(); err == nil || w.load().State.Erasures.Done != 1 {
+			t.Errorf("got %v and %+v, want a failed rewrite and a complete erasure", err, w.load().State.Erasures)
+		}
 	})
 }
 

@@ -4,7 +4,6 @@ package lake
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -54,7 +53,11 @@ func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler)
 // Rewrite fills the pending columns until about the deadline. The commit that gives them their names
 // requires the snapshot in which no row was found to lack a cell (INV-I4).
 func (t *Table) Rewrite(ctx context.Context, deadline time.Time) error {
-	return t.fail(ctx, t.rewrite(ctx, deadline))
+	err := t.fail(ctx, t.rewrite(ctx, deadline))
+	if !t.State.IsRewriting() {
+		t.filled = filledFiles{}
+	}
+	return err
 }
 
 func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
@@ -91,7 +94,6 @@ func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
 	}
 	switch {
 	case isDone:
-		t.filled = filledFiles{}
 		return f.finish(ctx)
 	case len(f.removed) == 0:
 		return nil
@@ -144,12 +146,18 @@ func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
 	return f.replace(ctx, files, func(all batches) batches {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			for batch, err := range all {
-				if err == nil {
-					batch = f.fillBatch(batch)
-				}
-				if !yield(batch, err) {
+				if err != nil {
+					yield(nil, err)
 					return
 				}
+				for start := 0; start < int(batch.NumRows()); {
+					part := f.fillRows(batch, start)
+					start += int(part.NumRows())
+					if !yield(part, nil) {
+						return
+					}
+				}
+				batch.Release()
 			}
 		}
 	})
@@ -164,29 +172,32 @@ func (f *filler) changesRow(batch arrow.RecordBatch) bool {
 	return false
 }
 
-// fillBatch releases its argument.
-func (f *filler) fillBatch(batch arrow.RecordBatch) arrow.RecordBatch {
-	defer batch.Release()
-	builder := array.NewRecordBuilder(memory.DefaultAllocator, f.batch)
-	for i := range int(batch.NumRows()) {
-		cells, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, i))
+// fillRows returns the rows of a batch from start on, or fewer if their defaults are large.
+func (f *filler) fillRows(batch arrow.RecordBatch, start int) arrow.RecordBatch {
+	builder, end := array.NewRecordBuilder(memory.DefaultAllocator, f.batch), start
+	for added := 0; end < int(batch.NumRows()) && added < bufferBytes; end++ {
+		cells, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, end))
+		added += outcome.AddedBytes
+		f.State.LargestRow = max(f.State.LargestRow, outcome.AddedBytes)
 		if outcome.HasChanged {
 			f.changed++
 		}
 		if outcome.HasMisfit {
 			f.State.Misfits++
 		}
-		for j := range f.fields {
-			if f.fields[j].column != nil {
-				f.fields[j].appendField(builder.Field(j), cells)
+		for i := range f.fields {
+			if f.fields[i].column != nil {
+				f.fields[i].appendField(builder.Field(i), cells)
 			}
 		}
 	}
-	columns := slices.Clone(batch.Columns()) // those of other engines stay as they are
-	for j := range f.fields {
-		if f.fields[j].column != nil {
-			columns[j] = builder.Field(j).NewArray()
+	columns := make([]arrow.Array, len(f.fields))
+	for i := range f.fields {
+		if f.fields[i].column != nil {
+			columns[i] = builder.Field(i).NewArray()
+		} else { // another engine has added it
+			columns[i] = array.NewSlice(batch.Column(i), int64(start), int64(end))
 		}
 	}
-	return array.NewRecordBatch(f.batch, columns, batch.NumRows())
+	return array.NewRecordBatch(f.batch, columns, int64(end-start))
 }

@@ -18,8 +18,8 @@ import (
 
 // Survey is what a table's rows say about their values.
 type Survey struct {
-	// Types has the types of the decoded values.
-	Types map[ValueType]bool
+	// Types has the types of the decoded values, each with its lowest `_sequence`.
+	Types map[ValueType]int64
 	// errorRows counts the rows with rows.ReleasedError, by the location of their file.
 	errorRows map[string]int64
 	table     string
@@ -39,11 +39,11 @@ func (s *Survey) CountErrors() (n int64) {
 	return n
 }
 
-// Survey reads three small columns of the table's files until about the deadline. It returns nil if
+// Survey reads four small columns of the table's files until about the deadline. It returns nil if
 // it must be called again.
 func (t *Table) Survey(ctx context.Context, m *rows.Mapping, deadline time.Time) (*Survey, error) {
 	if t.survey == nil || t.survey.table != t.ID() {
-		t.survey = &Survey{Types: map[ValueType]bool{}, errorRows: map[string]int64{}, table: t.ID()}
+		t.survey = &Survey{Types: map[ValueType]int64{}, errorRows: map[string]int64{}, table: t.ID()}
 	}
 	s, current, hasWorked := t.survey, map[string]int64{}, false
 	for f, err := range t.listDataFiles(ctx, *t.current.CurrentSnapshot()) {
@@ -67,8 +67,9 @@ func (t *Table) Survey(ctx context.Context, m *rows.Mapping, deadline time.Time)
 
 func (t *Table) surveyFile(ctx context.Context, f iceberg.DataFile, typeColumn string) error {
 	const rowBytes = 1 << 10
-	columns := []string{rows.SchemaIDColumn, rows.ErrorColumn}
-	if _, exists := t.current.CurrentSchema().FindFieldByName(typeColumn); exists {
+	columns := []string{rows.SchemaIDColumn, rows.ErrorColumn, rows.SequenceColumn}
+	_, hasNames := t.current.CurrentSchema().FindFieldByName(typeColumn)
+	if hasNames {
 		columns = append(columns, typeColumn)
 	}
 	var errorRows int64
@@ -78,8 +79,9 @@ func (t *Table) surveyFile(ctx context.Context, f iceberg.DataFile, typeColumn s
 		}
 		column := func(name string) arrow.Array { return batch.Column(batch.Schema().FieldIndices(name)[0]) }
 		ids, problems := column(rows.SchemaIDColumn).(*array.Int64), column(rows.ErrorColumn).(*array.String)
+		sequences := column(rows.SequenceColumn).(*array.Int64)
 		var names *array.String
-		if len(columns) > 2 {
+		if hasNames {
 			names = column(typeColumn).(*array.String)
 		}
 		for i := range ids.Len() {
@@ -95,7 +97,7 @@ func (t *Table) surveyFile(ctx context.Context, f iceberg.DataFile, typeColumn s
 			if names != nil && names.IsValid(i) {
 				of.Name = names.Value(i)
 			}
-			t.survey.addType(of)
+			t.survey.addType(of, sequences.Value(i))
 		}
 		batch.Release()
 	}
@@ -103,13 +105,13 @@ func (t *Table) surveyFile(ctx context.Context, f iceberg.DataFile, typeColumn s
 	return nil
 }
 
-func (s *Survey) addType(of ValueType) {
+func (s *Survey) addType(of ValueType, sequence int64) {
 	const maxTypes = 10_000 // a JSON record can have a field _type of its own
 	if len(s.Types) >= maxTypes {
 		of.Name = ""
 	}
-	if !s.Types[of] {
-		s.Types[ValueType{of.ID, strings.Clone(of.Name)}] = true
+	if lowest, isKnown := s.Types[of]; !isKnown || sequence < lowest {
+		s.Types[ValueType{of.ID, strings.Clone(of.Name)}] = sequence
 	}
 }
 
@@ -124,8 +126,8 @@ func (t *Table) RecordFaults(ctx context.Context, m *rows.Mapping, faults []stri
 }
 
 // Repair replaces the files that the result of m.PrepareRepair changes, in one commit, and returns
-// the number of changed rows. isComplete says whether m was matched with the schemas of the rows.
-func (t *Table) Repair(ctx context.Context, m *rows.Mapping, of *rows.Filler, isComplete bool) (int64, error) {
+// the number of changed rows. left has the faults that remain.
+func (t *Table) Repair(ctx context.Context, m *rows.Mapping, of *rows.Filler, left []string) (int64, error) {
 	f, err := t.beginFill(ctx, m, of)
 	if err != nil {
 		return 0, t.fail(ctx, err)
@@ -138,6 +140,6 @@ func (t *Table) Repair(ctx context.Context, m *rows.Mapping, of *rows.Filler, is
 			return 0, t.fail(ctx, err)
 		}
 	}
-	f.State.IsChecked, f.State.Faults = isComplete, nil
+	f.State.IsChecked, f.State.Faults = true, left
 	return f.changed, t.fail(ctx, f.finish(ctx))
 }

@@ -100,6 +100,9 @@ func renameFields(fields []iceberg.NestedField, columns []*rows.Column) (renamed
 	names, isTaken := map[int]string{}, map[string]bool{}
 	for i, c := range columns {
 		names[c.ID] = nameColumn(c, i)
+		if c.IsPending && !c.IsRetired { // a query of that name must fail
+			isTaken[c.Name] = true
+		}
 	}
 	for _, f := range fields {
 		name, hasColumn := names[f.ID]

@@ -67,6 +67,9 @@ func (w *Writer) rewrite(ctx context.Context, e *entry) (hasMore bool, _ error) 
 		return false, nil
 	}
 	if err := t.Rewrite(ctx, time.Now().Add(maxSlice)); err != nil {
+		if needsRepair(err) { // it must not keep the table from being erased
+			_ = t.Load(ctx) // a failure ends the visit
+		}
 		return false, err
 	}
 	if !t.State.IsRewriting() {

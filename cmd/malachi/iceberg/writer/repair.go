@@ -53,16 +53,16 @@ func (w *Writer) check(ctx context.Context, e *entry) (hasMore bool, _ error) {
 // learnSchemas matches the columns with the schemas of the rows. It fails only during an outage.
 func learnSchemas(c *rows.Converter, survey *lake.Survey, say func(format string, args ...any)) error {
 	types := slices.SortedFunc(maps.Keys(survey.Types), func(a, b lake.ValueType) int {
-		return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Name, b.Name))
+		return cmp.Compare(survey.Types[a], survey.Types[b])
 	})
-	var warned schema.ID
+	hasWarned := map[schema.ID]bool{}
 	for _, t := range types {
 		err := c.Learn(t.ID, t.Name)
 		if c.Err() != nil {
 			return c.Err()
 		}
-		if err != nil && t.ID != warned {
-			warned = t.ID
+		if err != nil && !hasWarned[t.ID] {
+			hasWarned[t.ID] = true
 			say("warning: schema %d is not available, so its renames and defaults are not applied: %s",
 				t.ID, exit.Message(err))
 		}
@@ -131,7 +131,10 @@ func repairOnce(ctx context.Context, t *lake.Table, topic string, deps Deps) err
 		}
 	}
 	outage := learnSchemas(rows.NewConverter(m, deps.Source.NewDecoder(ctx, nil), topic, deps.Say), survey, deps.Say)
-	if outage != nil { // a part of the schemas would give wrong versions
+	var left []string
+	if outage != nil {
+		left = []string{"the last repair could not examine renamed fields and defaults"}
+		// A part of the schemas would give wrong versions.
 		if m, err = t.ReadMapping(); err != nil {
 			return err
 		}
@@ -140,7 +143,7 @@ func repairOnce(ctx context.Context, t *lake.Table, topic string, deps Deps) err
 		for _, fault := range faults {
 			deps.Say("%s", fault)
 		}
-		changed, err := t.Repair(ctx, m, m.PrepareRepair(deps.Say), outage == nil)
+		changed, err := t.Repair(ctx, m, m.PrepareRepair(deps.Say), left)
 		if err != nil {
 			return err
 		}

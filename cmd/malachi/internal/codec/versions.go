@@ -21,10 +21,13 @@ func (d *Decoder) ListVersions(subject string) (ids []schema.ID) {
 	if d.FindVersion == nil {
 		return nil
 	}
+	_, latest := d.FindVersion(subject, 0)
+	if latest == 0 {
+		return nil
+	}
 	if d.versionsOf != subject {
 		d.versionsOf, d.versions = subject, map[int32]schema.ID{}
 	}
-	_, latest := d.FindVersion(subject, 0)
 	for version := latest; version > max(latest-maxVersions, 0) && d.err == nil; version-- {
 		if _, isKnown := d.versions[version]; !isKnown {
 			d.versions[version], _ = d.FindVersion(subject, version)

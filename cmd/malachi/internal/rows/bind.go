@@ -50,6 +50,17 @@ type binding struct {
 	absentBytes int
 }
 
+// mode says what a binder may do for a version that may have no records.
+type mode int
+
+const (
+	adoptsAll mode = iota
+	// widensOnly adds no column, and turns none into text.
+	widensOnly
+	// claimsOnly matches the version with the columns of 0.8.0, and changes none.
+	claimsOnly
+)
+
 // binder fits the types of one schema into the columns, which it changes as necessary. It changes
 // nothing if it has seen the schema before.
 type binder struct {
@@ -57,9 +68,8 @@ type binder struct {
 	id schema.ID
 	// family is the position of the schema's family, or -1 if no more sources can be stored.
 	family int
-	// claimsOnly matches the schema with the columns of 0.8.0, and adds and changes none.
-	claimsOnly bool
-	say        func(format string, args ...any)
+	mode   mode
+	say    func(format string, args ...any)
 
 	free, bindings int
 	enclosing      []*shape.Type
@@ -119,7 +129,7 @@ func (b *binder) resolve(leaf shape.Kind, t *shape.Type) (*shape.Type, []*shape.
 		t = &shape.Type{Kind: shape.Decimal, Scale: widestScale}
 	case mayBeDecimal && t.Kind == shape.Decimal && t.Precision == unknownPrecision && t.Scale <= widestScale:
 	case t.Kind == shape.Decimal && t.Precision > DecimalDigits,
-		t.Kind == shape.Time && b.format == Iceberg: // Spark cannot read a table that has such a column
+		t.Kind == shape.Time && leaf == shape.String: // as in the tables of 0.8.0
 		t = &shape.Type{Kind: shape.String}
 	case isRecursive,
 		b.depth >= maxColumnDepth && (t.Kind == shape.Record || t.Kind == shape.List || t.Kind == shape.Map):
@@ -155,6 +165,8 @@ func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
 		c.PerSecond = cmp.Or(c.PerSecond, t.PerSecond) // 0.8.0 did not store it
 	}
 	switch {
+	case c.Kind == shape.String && t.Kind != shape.String:
+		c.IsText = true
 	case c.Kind == shape.List && t.Kind != shape.List:
 		out.items = b.bind(c.Items, declared, path)
 	case c.Items != nil:
@@ -178,7 +190,7 @@ func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []
 	for _, f := range merged.Fields {
 		record.fields[f.Name], types[f.Name] = nil, f.Type
 	}
-	recordTypes := listRecordTypes(merged, alternatives)
+	recordTypes := splitUnion(merged, alternatives)
 	for _, t := range recordTypes {
 		if b.bindings += len(t.Fields) / 16; b.bindings > maxBindings {
 			return
@@ -186,9 +198,13 @@ func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []
 		m := b.newMatcher(record.column, t, len(recordTypes) == 1)
 		for i, position := range m.match(types) {
 			f := &t.Fields[i]
+			path := joinPath(record.path, f.Name)
+			if position >= 0 {
+				position = m.joinNamesake(position, f, path)
+			}
 			bound := record.fields[f.Name]
 			if bound == nil { // otherwise another record type has a field of this name
-				if bound = m.bindField(position, f, types[f.Name], joinPath(record.path, f.Name)); bound == nil {
+				if bound = m.bindField(position, f, types[f.Name], path); bound == nil {
 					continue
 				}
 				record.fields[f.Name], position = bound, m.findPrimary(bound.index)
@@ -203,14 +219,14 @@ func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []
 		}
 		m.finish()
 	}
-	if !b.claimsOnly {
+	if b.mode != claimsOnly {
 		b.followRenames(record)
 	}
 }
 
-// listRecordTypes returns the named records of a union, each with the field for its name, or else
+// splitUnion returns the named records of a union, each with the field for its name, or else
 // the one merged record.
-func listRecordTypes(merged *shape.Type, alternatives []*shape.Type) (types []*shape.Type) {
+func splitUnion(merged *shape.Type, alternatives []*shape.Type) (types []*shape.Type) {
 	last := alternatives[len(alternatives)-1]
 	if last.Name != "" || len(last.Fields) != 1 || !last.Fields[0].IsTypeName {
 		return []*shape.Type{merged}
@@ -240,7 +256,7 @@ func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, 
 	if position < 0 {
 		return m.addColumn(f, declared, path)
 	}
-	position = m.chooseDuplicate(position, f, declared)
+	position = m.linkDuplicate(position, f, declared)
 	c := m.record.Fields[position]
 	if wider := widen(c, m.sketchFor(c, declared)); wider != c {
 		bound = m.widenColumn(position, c.withType(wider), declared, path)
@@ -256,7 +272,7 @@ func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, 
 func (m *matcher) addColumn(f *shape.Field, declared *shape.Type, path string) *binding {
 	c := m.sketch("", declared)
 	c.Field, c.isNew = f.Name, true
-	if m.claimsOnly || len(f.Name) > maxNameBytes || m.free < c.count() {
+	if m.mode != adoptsAll || len(f.Name) > maxNameBytes || m.free < c.count() {
 		return nil
 	}
 	m.free -= c.count()
@@ -270,7 +286,7 @@ func (m *matcher) addColumn(f *shape.Field, declared *shape.Type, path string) *
 
 // widenColumn replaces the column at a position.
 func (m *matcher) widenColumn(position int, wider *Column, declared *shape.Type, path string) *binding {
-	if m.claimsOnly {
+	if leaf := wider.findLeaf(); m.mode == claimsOnly || (m.mode == widensOnly && (leaf.IsText || leaf.isAnyJSON())) {
 		return nil
 	}
 	old, bound := m.record.Fields[position], m.bind(wider, declared, path)

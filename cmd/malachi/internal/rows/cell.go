@@ -43,6 +43,18 @@ var timeLayouts = map[shape.Kind]string{
 	shape.LocalTimestamp: "2006-01-02T15:04:05.999999999",
 }
 
+// FormatTimeOfDay returns the text that a table has for a cell of the kind shape.Time. Spark cannot
+// read a table that has Iceberg's own type.
+func FormatTimeOfDay(cell time.Time) string { return cell.Format(timeLayouts[shape.Time]) }
+
+// ParseTimeOfDay reverses FormatTimeOfDay. It returns any other text as it is.
+func ParseTimeOfDay(text string) (cell any) {
+	if at, err := time.Parse(timeLayouts[shape.Time], text); err == nil {
+		return at
+	}
+	return text
+}
+
 // cellReader turns the JSON of one value into cells. The JSON is valid, so it has no syntax errors.
 type cellReader struct {
 	in   *jsontext.Decoder

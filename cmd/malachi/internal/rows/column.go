@@ -14,7 +14,7 @@ const (
 )
 
 // Column holds the values of a field. Exports and tables store it. A record's cells are in the
-// order of its columns, so only FinishRewrite removes or moves a column.
+// order of its columns, so only FinishRewrite removes or moves a column that rows have.
 type Column struct {
 	Name string `json:"name,omitempty"`
 	// Field is the newest name in the schemas.
@@ -24,9 +24,11 @@ type Column struct {
 	// PerSecond is the unit of a time that a version of the schema gives as a number.
 	PerSecond int64 `json:"per_second,omitempty"`
 	// IsEmpty marks the JSON of a record without fields, which Parquet has no type for.
-	IsEmpty bool      `json:"empty,omitempty"`
-	Fields  []*Column `json:"fields,omitempty"`
-	Items   *Column   `json:"items,omitempty"`
+	IsEmpty bool `json:"empty,omitempty"`
+	// IsText marks a string that also has values of other types. No wider type follows it.
+	IsText bool      `json:"text,omitempty"`
+	Fields []*Column `json:"fields,omitempty"`
+	Items  *Column   `json:"items,omitempty"`
 
 	// ID is the field ID in an Iceberg table, or 0.
 	ID int `json:"id,omitempty"`
@@ -144,10 +146,12 @@ func (c *Column) listDuplicates(position int) (duplicates []int) {
 }
 
 // dropRetired removes the retired columns of a record.
-func (c *Column) dropRetired() {
+func (c *Column) dropRetired() { c.dropFields(func(f *Column) bool { return f.IsRetired }) }
+
+func (c *Column) dropFields(isDropped func(*Column) bool) {
 	positions, kept := make([]int, len(c.Fields)+1), []*Column{}
 	for i, f := range c.Fields {
-		if !f.IsRetired {
+		if !isDropped(f) {
 			kept = append(kept, f)
 			positions[i+1] = len(kept)
 		}

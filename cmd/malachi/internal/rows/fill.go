@@ -5,6 +5,7 @@ package rows
 // the original cells are never modified.
 
 import (
+	"cmp"
 	"encoding/json"
 	"encoding/json/jsontext"
 	"slices"
@@ -36,8 +37,11 @@ func (c *Column) findTypeName() int {
 // Outcome says what Fill has done to a row.
 type Outcome struct {
 	HasChanged bool
-	// HasMisfit means that a cell is out of the range of its new column.
+	// HasMisfit means that a cell is out of the range of its new column, or that the defaults would
+	// make the row too large.
 	HasMisfit bool
+	// AddedBytes is the size of the cells that were filled.
+	AddedBytes int
 }
 
 // Fill returns the cells that a row of the mapping's layout should have.
@@ -52,25 +56,26 @@ func (f *Filler) Fill(row []any) (_ []any, outcome Outcome) {
 	problem, _ := row[errorCell].(string)
 	v.checksText = f.repairs && hasText && strings.HasSuffix(problem, ReleasedError)
 	var json []byte
-	if hasText && id != 0 && (v.checksText || v.isOpen()) {
-		json = v.prepareText(text)
+	if id != 0 && (v.checksText || v.isOpen()) {
+		json = []byte(cmp.Or(text, v.findWrappedJSON(fields)))
 	}
 	filled := v.fillFields(fields, json)
 	isFalseError := v.checksText && v.isExplained && !v.hasMisfit && hasAnyCell(filled, v.hasDeclared)
-	if !v.hasChanged && !isFalseError {
+	isNewError := v.hasLost && problem == ""
+	if !v.hasChanged && !isFalseError && !isNewError {
 		return row, outcome
 	}
 	next := slices.Concat(row[:fieldCells], filled)
-	if v.isInexact && !hasText { // a rewrite must lose nothing
+	if (v.isInexact || v.hasLost) && !hasText { // a rewrite must lose nothing
 		next[valueCell] = string(appendCell(nil, &f.mapping.root, fields, byField))
 	}
 	switch {
-	case isFalseError:
-		next[errorCell] = cutReleasedError(problem)
-	case v.lost != "" && problem == "":
+	case isNewError:
 		next[errorCell] = describeField(v.lost) + " " + MisfitError
+	case isFalseError && !v.hasLost:
+		next[errorCell] = cutReleasedError(problem)
 	}
-	return next, Outcome{HasChanged: true, HasMisfit: v.lost != ""}
+	return next, Outcome{HasChanged: true, HasMisfit: isNewError, AddedBytes: v.addedBytes}
 }
 
 func (f *Filler) findVersion(id schema.ID, fields []any) *versionFiller {
@@ -103,8 +108,12 @@ type versionFiller struct {
 	needsPending bool
 	// checksText compares the cells with the JSON, for a repair.
 	checksText bool
-	plans      map[recordType][]addedField
-	bindings   map[*Column]*binding
+	// omitsAdded is set for a row that its defaults would make too large.
+	omitsAdded bool
+	// wrapper is the position of valueField if the version has no other field, and otherwise -1.
+	wrapper  int
+	plans    map[recordType][]addedField
+	bindings map[*Column]*binding
 
 	fillResult
 }
@@ -113,9 +122,11 @@ type versionFiller struct {
 type fillResult struct {
 	hasChanged bool
 	addedBytes int
-	// isInexact means that a moved cell was rounded or, if lost names its field, is out of range.
+	// isInexact means that a moved cell was rounded.
 	isInexact bool
-	lost      string
+	// hasLost means that the row lacks a cell. lost is its field, or "" for all defaults.
+	hasLost bool
+	lost    string
 	textFindings
 }
 
@@ -135,7 +146,31 @@ type addedField struct {
 func (m *Mapping) newVersionFiller(family int, id schema.ID) *versionFiller {
 	return &versionFiller{
 		mapping: m, family: family, id: id, plans: map[recordType][]addedField{}, bindings: map[*Column]*binding{},
+		wrapper: m.findWrapper(family, id),
 	}
+}
+
+func (m *Mapping) findWrapper(family int, id schema.ID) (position int) {
+	position = -1
+	for i, c := range m.root.Fields {
+		if family < 0 || c.Into != 0 || !m.Families[family].hasField(c.listSources(family, ""), id) {
+			continue
+		}
+		if c.Field != valueField {
+			return -1
+		}
+		position = i
+	}
+	return position
+}
+
+// findWrappedJSON returns the value of a version that declares no fields, such as {"type":"object"},
+// or else "".
+func (v *versionFiller) findWrappedJSON(cells []any) (json string) {
+	if v.wrapper >= 0 && v.wrapper < len(cells) && v.mapping.root.Fields[v.wrapper].Kind == shape.JSON {
+		json, _ = cells[v.wrapper].(string)
+	}
+	return json
 }
 
 // isOpen reports whether the values can have members that their version does not declare.
@@ -147,6 +182,11 @@ func (v *versionFiller) isOpen() bool {
 func (v *versionFiller) fillFields(cells []any, json []byte) []any {
 	v.fillResult = fillResult{}
 	filled, _ := v.fillRecord(&v.mapping.root, cells, json, !v.needsPending)
+	if v.addedBytes > maxValueBytes { // a list can repeat a default many times
+		v.fillResult, v.omitsAdded = fillResult{hasLost: true}, true
+		filled, _ = v.fillRecord(&v.mapping.root, cells, json, !v.needsPending)
+		v.omitsAdded = false
+	}
 	return filled
 }
 
@@ -191,7 +231,7 @@ func (v *versionFiller) fillItems(c *Column, cells []any, text jsontext.Value, i
 }
 
 func splitMembers(text jsontext.Value) (members map[string]jsontext.Value) {
-	if text != nil && json.Unmarshal(text, &members) != nil {
+	if len(text) > 0 && json.Unmarshal(text, &members) != nil {
 		return nil // it is not an object
 	}
 	return members
@@ -199,6 +239,12 @@ func splitMembers(text jsontext.Value) (members map[string]jsontext.Value) {
 
 func (v *versionFiller) fillRecord(c *Column, cells []any, json jsontext.Value, isDue bool) (_ []any, hasChanged bool) {
 	out, members := editor{cells: cells}, splitMembers(json)
+	if c == &v.mapping.root && v.wrapper >= 0 && len(json) > 0 && members[valueField] == nil {
+		if members == nil {
+			members = map[string]jsontext.Value{}
+		}
+		members[valueField] = json
+	}
 	v.moveRetired(c, &out, members, isDue)
 	added := v.planRecord(c, out.cells)
 	for _, a := range added {
@@ -214,7 +260,7 @@ func (v *versionFiller) fillRecord(c *Column, cells []any, json jsontext.Value, 
 		}
 		if cell != nil {
 			out.set(a.position, cell)
-			v.addedBytes += size
+			v.addedBytes += size + cellOverhead
 		}
 	}
 	for i, field := range c.Fields {
@@ -255,7 +301,7 @@ func (v *versionFiller) moveRetired(c *Column, out *editor, members map[string]j
 		cell, _ := v.fill(field, out.get(i), members[field.Field], isDue)
 		converted, isExact := convertCell(cell, field, c.Fields[position])
 		if converted == nil {
-			v.lost = field.Field
+			v.hasLost, v.lost = true, field.Field
 		}
 		if out.get(position) == nil {
 			out.set(position, converted)
@@ -269,7 +315,7 @@ func (v *versionFiller) moveRetired(c *Column, out *editor, members map[string]j
 
 // planRecord returns the fields that later versions have added to the type of a record.
 func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
-	if v.family < 0 {
+	if v.family < 0 || v.omitsAdded {
 		return nil
 	}
 	t := recordType{column: c}
@@ -281,7 +327,8 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 		return added
 	}
 	// A record without a type's name is from before the column had several types.
-	name, known := cutNamespace(t.name), v.mapping.listRecordTypes(c, v.family)
+	known := v.mapping.listRecordTypes(c, v.family)
+	name := v.mapping.Families[v.family].findFirstName(cutNamespace(t.name), known)
 	if len(known) == 1 || (len(known) > 0 && t.name == "") {
 		name = known[0]
 	}

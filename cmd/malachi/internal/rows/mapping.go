@@ -28,8 +28,18 @@ type Family struct {
 	Names []string `json:"names"`
 	// Schemas is ordered by version, which IDs need not be.
 	Schemas []schema.ID `json:"schemas"`
+	// FirstNames has the first name of each record type that was renamed, by a later name.
+	FirstNames map[string]string `json:"first_names,omitempty"`
 	// HasUndeclared means that a row has a member that its JSON schema does not declare.
 	HasUndeclared bool `json:"undeclared,omitempty"`
+}
+
+// findFirstName returns the value of Source.Record for a record type. known has the candidates.
+func (f *Family) findFirstName(name string, known []string) string {
+	if first, isRenamed := f.FirstNames[name]; isRenamed && !slices.Contains(known, name) {
+		return first
+	}
+	return name
 }
 
 // precedes reports whether a schema is an earlier version than another. Every version precedes 0.
@@ -142,7 +152,7 @@ func (m *Mapping) listRecordTypes(record *Column, family int) (names []string) {
 // countEntries returns the number of versions and sources, which the stored state grows with.
 func (m *Mapping) countEntries() (n int) {
 	for _, f := range m.Families {
-		n += len(f.Schemas) + len(f.Names)
+		n += len(f.Schemas) + len(f.Names) + len(f.FirstNames)
 	}
 	m.root.visitRecords("", func(record *Column, _ string) {
 		for _, c := range record.Fields {

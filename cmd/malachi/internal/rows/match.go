@@ -50,16 +50,8 @@ func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType boo
 		binder: b, record: record, declared: declared, typeName: cutNamespace(declared.Name),
 		byKey: map[fieldKey][]int{}, byName: map[string][]int{}, isClaimed: map[int]bool{},
 	}
-	// A renamed type keeps its first name in the sources.
-	if known := b.listRecordTypes(record, b.family); !slices.Contains(known, m.typeName) {
-		isAlias := func(name string) bool {
-			return slices.ContainsFunc(declared.Aliases, func(alias string) bool { return cutNamespace(alias) == name })
-		}
-		if i := slices.IndexFunc(known, isAlias); i >= 0 {
-			m.typeName = known[i]
-		} else if isOnlyType && len(known) == 1 {
-			m.typeName = known[0]
-		}
+	if b.family >= 0 {
+		m.followTypeName(isOnlyType)
 	}
 	for i, c := range record.Fields {
 		if c.Into != 0 {
@@ -77,6 +69,26 @@ func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType boo
 		}
 	}
 	return m
+}
+
+// followTypeName finds the first name of a renamed type, which its sources keep.
+func (m *matcher) followTypeName(isOnlyType bool) {
+	family, known, name := m.versions(), m.listRecordTypes(m.record, m.family), m.typeName
+	for _, former := range append([]string{name}, m.declared.Aliases...) {
+		if first := family.findFirstName(cutNamespace(former), known); slices.Contains(known, first) {
+			m.typeName = first
+			break
+		}
+	}
+	if isOnlyType && len(known) == 1 {
+		m.typeName = known[0]
+	}
+	if m.typeName != name {
+		if family.FirstNames == nil {
+			family.FirstNames = map[string]string{}
+		}
+		family.FirstNames[name] = m.typeName
+	}
 }
 
 func (m *matcher) owns(s *Source) bool { return s.Family == m.family && s.Record == m.typeName }
@@ -115,7 +127,7 @@ func (m *matcher) isWithin(s *Source) bool {
 func (m *matcher) match(types map[string]*shape.Type) []int {
 	positions := slices.Repeat([]int{-1}, len(m.declared.Fields))
 	for _, find := range []func(*shape.Field) int{
-		m.findByKey, m.findByAlias, func(f *shape.Field) int { return m.findByName(f, types[f.Name]) },
+		m.findByKey, m.followAlias, func(f *shape.Field) int { return m.takeByName(f, types[f.Name]) },
 	} {
 		for i := range positions {
 			if positions[i] >= 0 {
@@ -134,8 +146,8 @@ func (m *matcher) findByKey(f *shape.Field) int {
 	return position
 }
 
-// findByAlias also ends the former name.
-func (m *matcher) findByAlias(f *shape.Field) int {
+// followAlias also ends the former name.
+func (m *matcher) followAlias(f *shape.Field) int {
 	for _, alias := range f.Aliases {
 		if s, position := m.findSource(fieldKey{name: alias}); s != nil && !m.isClaimed[position] {
 			s.Until = m.id
@@ -150,9 +162,9 @@ func (m *matcher) findByAlias(f *shape.Field) int {
 	return -1
 }
 
-// findByName takes any column of the same family, which is widened if necessary. Another family's
+// takeByName takes any column of the same family, which is widened if necessary. Another family's
 // field of the same name is a different field, and only shares a column that suits both.
-func (m *matcher) findByName(f *shape.Field, declared *shape.Type) int {
+func (m *matcher) takeByName(f *shape.Field, declared *shape.Type) int {
 	second := -1
 	for _, i := range m.byName[f.Name] {
 		if m.isClaimed[i] {
@@ -167,16 +179,16 @@ func (m *matcher) findByName(f *shape.Field, declared *shape.Type) int {
 			}
 			return i
 		}
-		if second < 0 && !m.claimsOnly && (c.isUnclaimed() || isPromotion(c, widen(c, want))) {
+		if second < 0 && m.mode != claimsOnly && (c.isUnclaimed() || isPromotion(c, widen(c, want))) {
 			second = i
 		}
 	}
 	return second
 }
 
-// chooseDuplicate returns the position of the column for a field's values. If 0.8.0 has split the
+// linkDuplicate returns the position of the column for a field's values. If 0.8.0 has split the
 // field, they continue in the column that it chose, until the table is repaired.
-func (m *matcher) chooseDuplicate(primary int, f *shape.Field, declared *shape.Type) int {
+func (m *matcher) linkDuplicate(primary int, f *shape.Field, declared *shape.Type) int {
 	takes := func(i int) bool { return m.record.Fields[i].takes(m.sketchFor(m.record.Fields[i], declared)) }
 	if m.record.Fields[primary].Field == f.Name && takes(primary) {
 		return primary
@@ -184,6 +196,10 @@ func (m *matcher) chooseDuplicate(primary int, f *shape.Field, declared *shape.T
 	for _, i := range m.byName[f.Name] {
 		if c := m.record.Fields[i]; c.isUnclaimed() && !m.isClaimed[i] && takes(i) {
 			c.Into = primary + 1
+			if m.format != Iceberg { // a table lists its faults
+				m.say("warning: the earlier files have the field %q in the columns %q and %q, and so will the later "+
+					"ones: query both, or export the topic again", f.Name, m.record.Fields[primary].Name, c.Name)
+			}
 			return i
 		}
 	}
@@ -193,6 +209,39 @@ func (m *matcher) chooseDuplicate(primary int, f *shape.Field, declared *shape.T
 		}
 	}
 	return primary
+}
+
+// joinNamesake returns the position of a field's column. If the field was renamed, and another record
+// type has a column of the new name, the field moves there with its earlier cells.
+func (m *matcher) joinNamesake(position int, f *shape.Field, path string) int {
+	c := m.record.Fields[position]
+	isShared := slices.ContainsFunc(c.Sources, func(s *Source) bool { return !m.owns(s) })
+	if c.Field == f.Name || isShared || m.mode != adoptsAll || m.family < 0 || !m.isNewest() ||
+		c.findLeaf().Kind == shape.Record || len(m.record.listDuplicates(position)) > 0 {
+		return position
+	}
+	for _, i := range m.byName[f.Name] {
+		other := m.record.Fields[i]
+		if other.Field != f.Name || len(other.Sources) == 0 || slices.ContainsFunc(other.Sources, m.owns) ||
+			!other.takes(c) {
+			continue
+		}
+		for _, s := range c.withType(other).Sources {
+			other.Sources, m.byKey[s.key()] = append(other.Sources, s), append(m.byKey[s.key()], i)
+		}
+		for _, earlier := range m.record.Fields {
+			if earlier.Into == position+1 {
+				earlier.Into = i + 1
+			}
+		}
+		c.Sources, c.Into, c.IsRetired, m.hasChanged = nil, i+1, true, true
+		if !c.isNew {
+			m.rewrite("renames a field to %q, which another record type has too", path)
+			m.makePending(other)
+		}
+		return i
+	}
+	return position
 }
 
 func (m *matcher) findPrimary(position int) int {
@@ -234,7 +283,7 @@ func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent an
 		}
 	}
 	m.addAliases(position, f)
-	if isAdded && m.hasEarlierRows && !m.claimsOnly {
+	if isAdded && m.hasEarlierRows && m.mode != claimsOnly {
 		m.fillEarlierRows(c, s, bound.path)
 	}
 	return absent
@@ -242,7 +291,7 @@ func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent an
 
 func (m *matcher) addSource(position int, s *Source) *Source {
 	c := m.record.Fields[position]
-	s.Family, s.Record, s.isNew = m.family, m.typeName, !m.claimsOnly && !c.isUnclaimed()
+	s.Family, s.Record, s.isNew = m.family, m.typeName, m.mode != claimsOnly && !c.isUnclaimed()
 	c.Sources, m.byKey[s.key()] = append(c.Sources, s), append(m.byKey[s.key()], position)
 	return s
 }

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
@@ -135,6 +136,9 @@ func (m *Mapping) mergeDuplicate(record *Column, position, duplicate int) {
 	if name := c.findNewestName(); name != c.Field {
 		c.Field, c.Name = name, ""
 	}
+	if judgeName(other.Name, c.Field) > judgeName(c.Name, c.Field) { // the duplicate came first
+		c.Name = ""
+	}
 	m.makePending(c)
 }
 
@@ -164,9 +168,7 @@ func (m *Mapping) mergeFields(record, other *Column) {
 // mergeSources lets a column continue the history of another, which has the later versions.
 func (m *Mapping) mergeSources(c, other *Column) {
 	for _, later := range other.withType(c).Sources {
-		i := slices.IndexFunc(c.Sources, func(s *Source) bool {
-			return s.Family == later.Family && s.Record == later.Record && s.key() == later.key()
-		})
+		i := slices.IndexFunc(c.Sources, later.hasKeyOf)
 		if i < 0 {
 			c.Sources = append(c.Sources, later)
 		} else if s := c.Sources[i]; later.Since == 0 || m.Families[s.Family].precedes(s.Since, later.Since) {
@@ -188,27 +190,21 @@ type textFindings struct {
 	hasDeclared bool
 }
 
-// prepareText returns the JSON of a row's fields.
-func (*versionFiller) prepareText(text string) []byte {
-	if !strings.HasPrefix(text, "{") {
-		return wrapValue([]byte(text))
-	}
-	return []byte(text)
-}
-
 // noteUndeclared takes the members of a record that have no column.
 func (v *versionFiller) noteUndeclared(members map[string]jsontext.Value) {
 	const unknownFields = "@unknown" // of Protobuf
-	if !v.checksText || len(members) == 0 {
+	if len(members) == 0 {
 		return
 	}
-	if v.mapping.root.count() > maxColumns { // they may be declared
-		v.hasMisfit = true
-		return
-	}
-	v.isExplained = v.isExplained || v.family < 0 || v.isOpen() || members[unknownFields] != nil
 	if v.isOpen() {
 		v.mapping.Families[v.family].HasUndeclared = true
+	}
+	switch {
+	case !v.checksText:
+	case v.mapping.root.count() > maxColumns: // they may be declared
+		v.hasMisfit = true
+	case v.family < 0 || v.isOpen() || members[unknownFields] != nil:
+		v.isExplained = true
 	}
 }
 
@@ -228,6 +224,8 @@ func (v *versionFiller) recoverCell(c *Column, member jsontext.Value) any {
 		wasRefused = err != nil
 	case float64:
 		wasRefused = math.Abs(value) >= exactIntegers && !bytes.ContainsAny(member, `.eE"`)
+	case []byte: // the column was a string
+		wasRefused = !utf8.Valid(value)
 	case Decimal: // the column had only signed or only unsigned integers
 		wasRefused = c.Scale == 0 && (value.Unscaled.Sign() < 0 || !value.Unscaled.IsInt64())
 	}

@@ -44,7 +44,7 @@ type Converter struct {
 	OnMisfit func(field string)
 
 	decoder *codec.Decoder
-	subject string
+	topic   string
 	say     func(format string, args ...any)
 	bound   map[variant]*boundType
 	// hasChanged is set while a schema is bound.
@@ -69,7 +69,7 @@ type boundType struct {
 // NewConverter returns a converter that changes a mapping, and announces each change with say.
 func NewConverter(m *Mapping, decoder *codec.Decoder, topic string, say func(format string, args ...any)) *Converter {
 	return &Converter{
-		Mapping: m, decoder: decoder, subject: topic + "-value", say: say, bound: map[variant]*boundType{},
+		Mapping: m, decoder: decoder, topic: topic, say: say, bound: map[variant]*boundType{},
 	}
 }
 
@@ -207,17 +207,20 @@ func (c *Converter) readFields(r *cellReader, record *client.Record, json []byte
 		r.noteMisfit("")
 		return nil
 	}
+	isOpen, text := t.family != nil && t.family.Type == schema.JSON, json
+	isOpenObject := false // all its members are undeclared
 	if b.column != &c.root {
-		json = wrapValue(json)
+		isOpenObject = isOpen && b.column.Kind == shape.JSON && json[0] == '{'
+		text = slices.Concat([]byte(`{"`+valueField+`":`), json, []byte("}"))
 		b = &binding{column: &c.root, kind: shape.Record, fields: map[string]*binding{valueField: b}}
 	}
-	r.in = newJSONDecoder(json)
+	r.in = newJSONDecoder(text)
 	cells, _ = r.read(b).([]any)
 	if r.size > maxValueBytes {
 		r.size, r.hasMisfit, r.misfit = 0, true, ""
 		return nil
 	}
-	if r.hasUndeclared && t.family != nil && t.family.Type == schema.JSON {
+	if isOpen && (r.hasUndeclared || isOpenObject) {
 		t.family.HasUndeclared = true
 	} else {
 		json = nil
@@ -225,13 +228,11 @@ func (c *Converter) readFields(r *cellReader, record *client.Record, json []byte
 	if t.filler != nil && cells != nil {
 		cells = t.filler.fillFields(cells, json)
 		r.size += t.filler.addedBytes
+		if t.filler.hasLost {
+			r.noteMisfit("")
+		}
 	}
 	return cells
-}
-
-// wrapValue returns the record for a value that is not one.
-func wrapValue(json []byte) []byte {
-	return slices.Concat([]byte(`{"`+valueField+`":`), json, []byte("}"))
 }
 
 // bind makes the columns for a type of value, unless it has done so before.

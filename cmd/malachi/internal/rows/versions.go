@@ -4,19 +4,22 @@ package rows
 
 import (
 	"cmp"
+	"iter"
 	"slices"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-const (
-	// maxEntries bounds the versions and sources of a mapping. The fields of further schemas are
-	// matched only by their names.
-	maxEntries = 10 * maxColumns
-	// subjectName relates the JSON schemas of the topic's subject, whose titles can change freely.
-	subjectName = "/"
-)
+// maxEntries bounds the versions and sources of a mapping. The fields of further schemas are matched
+// only by their names.
+const maxEntries = 10 * maxColumns
+
+// history has the versions of a subject, oldest first.
+type history struct {
+	subject string
+	ids     []schema.ID
+}
 
 // version is a type of value in one schema.
 type version struct {
@@ -69,47 +72,92 @@ func (c *Converter) bindVersion(s schema.Compiled, message string) (_ *binding, 
 	family = slices.IndexFunc(c.Families, func(f *Family) bool {
 		return f.isRelated(v) && slices.Contains(f.Schemas, s.ID)
 	})
-	if family < 0 && c.countEntries() < maxEntries {
+	switch {
+	case family >= 0:
+	case c.countEntries() < maxEntries:
 		family = c.adopt(v, message)
+	default:
+		c.say("warning: the schemas have too many versions and fields, so the renames and defaults of schema %d "+
+			"are not applied", s.ID)
 	}
 	// This comes last, because a later version can have replaced the columns.
-	return c.runBinder(v, family, false), family
+	return c.runBinder(v, family, adoptsAll), family
+}
+
+// findHistory returns the subject that has a version, by the naming strategies of the serializers.
+// If none has it, it returns the topic's subject, from which the version can have been deleted.
+func (c *Converter) findHistory(v *version, message string) history {
+	subjects := []string{c.topic + "-value"}
+	if name := cmp.Or(message, schema.NameType(v.Schema, nil)); name != "" {
+		subjects = append(subjects, c.topic+"-"+name, name)
+	}
+	for _, subject := range subjects {
+		if ids := c.decoder.ListVersions(subject); slices.Contains(ids, v.ID) {
+			return history{subject, ids}
+		}
+	}
+	return history{subjects[0], c.decoder.ListVersions(subjects[0])}
+}
+
+// relate lets the JSON schemas of a subject find each other, because their titles can change freely.
+func (h history) relate(v *version) {
+	if v.Type == schema.JSON && slices.Contains(h.ids, v.ID) {
+		v.names = append(v.names, "/"+h.subject)
+	}
 }
 
 // adopt makes the columns for a version that is met for the first time, and returns its family.
 func (c *Converter) adopt(v *version, message string) (family int) {
-	history := c.decoder.ListVersions(c.subject)
-	position := slices.Index(history, v.ID)
-	if v.Type == schema.JSON && position >= 0 {
-		v.names = append(v.names, subjectName)
-	}
+	h := c.findHistory(v, message)
+	h.relate(v)
 	family = slices.IndexFunc(c.Families, func(f *Family) bool { return f.isRelated(v) })
 	isFirst := family < 0
 	if isFirst {
 		family, c.Families = len(c.Families), append(c.Families, &Family{Type: v.Type, Names: slices.Clone(v.names)})
 	}
 	f := c.Families[family]
-	adoptEach := func(ids []schema.ID, claimsOnly bool) {
+	adoptEach := func(ids iter.Seq2[int, schema.ID], how mode) {
 		for _, id := range ids {
-			if other := c.findRelative(f, id, message); other != nil && c.countEntries() < maxEntries {
-				f.add(other, history)
-				c.runBinder(other, family, claimsOnly)
+			if other := c.findRelative(f, h, id, message); other != nil && c.countEntries() < maxEntries {
+				f.add(other, h)
+				c.runBinder(other, family, how)
 			}
 		}
 	}
-	if isFirst && position >= 0 && slices.ContainsFunc(c.root.Fields, (*Column).isUnclaimed) {
-		adoptEach(history[:position], true) // 0.8.0 did not store which versions it has seen
+	position := slices.Index(h.ids, v.ID)
+	earlier, later := h.ids[:max(position, 0)], h.ids[position+1:] // a deleted version comes first
+	if isFirst && slices.ContainsFunc(c.root.Fields, (*Column).isUnclaimed) {
+		adoptEach(slices.All(earlier), claimsOnly) // 0.8.0 did not store which versions it has seen
 	}
-	if position >= 0 {
-		adoptEach(f.listSkipped(history, position), false)
+	// The versions between have no records, but their aliases can be the only link between two names.
+	isKnown := func(id schema.ID) bool { return slices.Contains(f.Schemas, id) }
+	if last := lastIndex(earlier, isKnown); last >= 0 {
+		adoptEach(slices.All(earlier[last+1:]), adoptsAll)
+	} else if next := slices.IndexFunc(later, isKnown); next >= 0 {
+		adoptEach(slices.Backward(later[:next]), adoptsAll)
+	} else if !isFirst { // only deleted versions are known
+		adoptEach(slices.All(earlier), adoptsAll)
 	}
-	f.add(v, history)
-	c.runBinder(v, family, false)
+	f.add(v, h)
+	c.runBinder(v, family, adoptsAll)
 	// An export starts with the columns that later records will need, so that it need not stop.
-	if isFirst && position >= 0 && c.format != Iceberg && !c.hasRowsOf(family) {
-		adoptEach(history[position+1:], false)
+	if isFirst && c.format != Iceberg && !c.hasRowsOf(family) {
+		adoptEach(slices.All(later), adoptsAll)
+		adoptEach(slices.Backward(earlier), widensOnly)
 	}
+	c.root.visitRecords("", func(record *Column, _ string) {
+		record.dropFields(func(f *Column) bool { return f.IsRetired && f.isNew })
+	})
 	return family
+}
+
+func lastIndex(ids []schema.ID, is func(schema.ID) bool) int {
+	for i, id := range slices.Backward(ids) {
+		if is(id) {
+			return i
+		}
+	}
+	return -1
 }
 
 // hasRowsOf reports whether a family has claimed a column of 0.8.0.
@@ -119,39 +167,26 @@ func (m *Mapping) hasRowsOf(family int) bool {
 	})
 }
 
-// listSkipped returns the versions between a family's and the one at a position, the nearest to the
-// family first. They have no records, but their aliases can be the only link between two names.
-func (f *Family) listSkipped(history []schema.ID, position int) []schema.ID {
-	isKnown := func(id schema.ID) bool { return slices.Contains(f.Schemas, id) }
-	for i := position - 1; i >= 0; i-- {
-		if isKnown(history[i]) {
-			return history[i+1 : position]
-		}
-	}
-	later := history[position+1:]
-	skipped := slices.Clone(later[:max(slices.IndexFunc(later, isKnown), 0)])
-	slices.Reverse(skipped)
-	return skipped
-}
-
-// findRelative returns a version of the topic's subject if it has the family's type, or else nil.
-func (c *Converter) findRelative(f *Family, id schema.ID, message string) *version {
+// findRelative returns a version of a subject if it has the family's type, or else nil.
+func (c *Converter) findRelative(f *Family, h history, id schema.ID, message string) *version {
 	s, err := c.decoder.FindSchema(id)
 	if err != nil { // an outage has also stopped the decoder
 		return nil
 	}
 	v := describeVersion(s, message)
-	if v != nil && v.Type == schema.JSON {
-		v.names = append(v.names, subjectName)
+	if v == nil {
+		return nil
 	}
-	if v == nil || !f.isRelated(v) || (v.Type == schema.Protobuf && v.declared.Name == "") {
+	h.relate(v)
+	if !f.isRelated(v) || (v.Type == schema.Protobuf && v.declared.Name == "") {
 		return nil
 	}
 	return v
 }
 
-// add inserts a version. One that the subject lacks is placed by its ID.
-func (f *Family) add(v *version, history []schema.ID) {
+// add inserts a version. IDs are hashes, and so have no order. A version that the subject lacks
+// precedes those that it has, and follows the others that it lacks.
+func (f *Family) add(v *version, h history) {
 	for _, name := range v.names {
 		if !slices.Contains(f.Names, name) {
 			f.Names = append(f.Names, name)
@@ -160,21 +195,16 @@ func (f *Family) add(v *version, history []schema.ID) {
 	if slices.Contains(f.Schemas, v.ID) {
 		return
 	}
-	position := slices.Index(history, v.ID)
-	next := slices.IndexFunc(f.Schemas, func(other schema.ID) bool {
-		if i := slices.Index(history, other); i >= 0 && position >= 0 {
-			return position < i
-		}
-		return v.ID < other
-	})
+	position := slices.Index(h.ids, v.ID)
+	next := slices.IndexFunc(f.Schemas, func(other schema.ID) bool { return position < slices.Index(h.ids, other) })
 	if next < 0 {
 		next = len(f.Schemas)
 	}
 	f.Schemas = slices.Insert(f.Schemas, next, v.ID)
 }
 
-func (c *Converter) runBinder(v *version, family int, claimsOnly bool) *binding {
-	b := binder{Mapping: c.Mapping, id: v.ID, family: family, claimsOnly: claimsOnly, say: c.say}
+func (c *Converter) runBinder(v *version, family int, how mode) *binding {
+	b := binder{Mapping: c.Mapping, id: v.ID, family: family, mode: how, say: c.say}
 	bound := b.bindValue(v.declared)
 	c.hasChanged, c.err = c.hasChanged || b.hasChanged, cmp.Or(c.err, b.err)
 	return bound

@@ -78,13 +78,13 @@ func widenToText(have *Column) *Column {
 	case have.Kind == shape.String:
 		return have
 	case have.isScalar():
-		return &Column{Kind: shape.String}
+		return &Column{Kind: shape.String, IsText: true}
 	}
 	return &Column{Kind: shape.JSON}
 }
 
 func widenScalar(have, want *Column) *Column {
-	if have.Kind == want.Kind && have.Scale == want.Scale {
+	if have.IsText || (have.Kind == want.Kind && have.Scale == want.Scale) {
 		return have
 	}
 	wider := &Column{PerSecond: max(have.PerSecond, want.PerSecond)}
@@ -129,7 +129,7 @@ func (c *Column) withType(t *Column) *Column {
 
 // copyType returns a column without a name. Nothing in it is retired, or has an ID.
 func copyType(c *Column) *Column {
-	copied := &Column{Kind: c.Kind, Scale: c.Scale, PerSecond: c.PerSecond, IsEmpty: c.IsEmpty}
+	copied := &Column{Kind: c.Kind, Scale: c.Scale, PerSecond: c.PerSecond, IsEmpty: c.IsEmpty, IsText: c.IsText}
 	if c.Items != nil {
 		copied.Items = copyType(c.Items)
 	}
@@ -218,7 +218,8 @@ func convertFields(cells []any, from, to *Column) (_ []any, isExact bool) {
 // record, or -1.
 func (c *Column) findCounterpart(field *Column) int {
 	for _, isSame := range []func(*Column) bool{
-		func(f *Column) bool { return f.sharesSource(field) },
+		func(f *Column) bool { return f.sharesSource(field, (*Source).isCopyOf) },
+		func(f *Column) bool { return f.sharesSource(field, (*Source).hasKeyOf) },
 		func(f *Column) bool { return f.Field == field.Field && f.Name == field.Name },
 		func(f *Column) bool { return f.Field == field.Field },
 	} {
@@ -229,10 +230,15 @@ func (c *Column) findCounterpart(field *Column) int {
 	return -1
 }
 
-func (c *Column) sharesSource(other *Column) bool {
+func (c *Column) sharesSource(other *Column, isSame func(a, b *Source) bool) bool {
 	return slices.ContainsFunc(c.Sources, func(a *Source) bool {
-		return slices.ContainsFunc(other.Sources, func(b *Source) bool {
-			return a.Family == b.Family && a.Record == b.Record && a.key() == b.key()
-		})
+		return slices.ContainsFunc(other.Sources, func(b *Source) bool { return isSame(a, b) })
 	})
 }
+
+func (s *Source) hasKeyOf(other *Source) bool {
+	return s.Family == other.Family && s.Record == other.Record && s.key() == other.key()
+}
+
+// isCopyOf tells apart the fields that have had the same name or number in different versions.
+func (s *Source) isCopyOf(other *Source) bool { return s.hasKeyOf(other) && s.Since == other.Since }
