@@ -377,6 +377,32 @@ func TestSchemasOutsideASubjectAreOrderedByTheirRecords(t *testing.T) {
 	})
 }
 
+func TestEarlierRowsGetTheirTypeWhenAFileGainsAMessage(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Protobuf, proto(`message A { int32 n = 1; }`), `{"n":1}`)
+		w.syncSubject()
+		w.writeValues(schema.Protobuf, proto(`message B { string s = 1; } message A { int32 n = 1; }`), `{"s":"x"}`)
+		w.syncSubject()
+		w.wantRows("A 1 (null); B (null) x", "_type", "n", "s")
+	})
+}
+
+func TestRewriteGivesEveryFileAFieldOfEachStruct(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Protobuf, proto(`message M { message I { double t = 1; } I i = 1; }`), `{}`)
+		w.syncSubject()
+		before, err := w.load().ListCurrentFiles(t.Context())
+		check(t, err)
+		w.writeValues(schema.Protobuf, proto(`message M { message I { repeated double t = 1; } I i = 1; }`), `{}`)
+		w.syncSubject()
+		after, err := w.load().ListCurrentFiles(t.Context())
+		check(t, err)
+		if slices.ContainsFunc(after, func(f iceberg.DataFile) bool { return f.FilePath() == before[0].FilePath() }) {
+			t.Error("the table still has the file whose struct has only a dropped field")
+		}
+	})
+}
+
 func TestDefaultsCannotMakeARowOfAnySize(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		version := func(more string) string {

@@ -46,6 +46,9 @@ func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler)
 		return nil, err
 	}
 	f := &filler{rewriter: r, mapping: m, rows: of}
+	if f.State.RewriteAfter == 0 || m.HasNewRewrite() {
+		f.State.RewriteAfter = t.findSequence()
+	}
 	f.batch, f.fields, err = r.mapLayout(m.Layout())
 	return f, err
 }
@@ -115,7 +118,7 @@ func (f *filler) hasOnlyLaterRows(file iceberg.DataFile) bool {
 // finish drops the retired columns, names the pending ones, and commits.
 func (f *filler) finish(ctx context.Context) error {
 	f.mapping.FinishRewrite()
-	f.State.RewriteBefore = 0
+	f.State.RewriteBefore, f.State.RewriteAfter = 0, 0
 	if len(f.removed) == 0 {
 		f.operation = table.OpReplace
 	}
@@ -125,10 +128,15 @@ func (f *filler) finish(ctx context.Context) error {
 	return f.Commit(ctx)
 }
 
-// fillFile replaces a file if one of its rows changes.
-func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
-	files, needsRewrite := []iceberg.DataFile{file}, false
-	if err := f.withRows(ctx, files, func(all batches) error {
+// needsRewrite reports whether a row of a file changes, or the file may lack the successor of a nested
+// column. DuckDB reads a null struct as an empty one if the file has none of its present fields.
+func (f *filler) needsRewrite(ctx context.Context, file iceberg.DataFile) (needsRewrite bool, _ error) {
+	key, _ := f.base.place.findKey(file.FilePath())
+	attempt, _ := f.table.findDirectories().FindAttempt(key) // 0 for another engine's file
+	if attempt <= f.State.RewriteAfter && f.mapping.HasNestedRetired() {
+		return true, nil
+	}
+	err := f.withRows(ctx, []iceberg.DataFile{file}, func(all batches) error {
 		for batch, err := range all {
 			if err != nil {
 				return err
@@ -140,10 +148,16 @@ func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
 			}
 		}
 		return nil
-	}); err != nil || !needsRewrite {
+	})
+	return needsRewrite, err
+}
+
+// fillFile replaces a file if it needs that.
+func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
+	if needsRewrite, err := f.needsRewrite(ctx, file); err != nil || !needsRewrite {
 		return err
 	}
-	return f.replace(ctx, files, func(all batches) batches {
+	return f.replace(ctx, []iceberg.DataFile{file}, func(all batches) batches {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			for batch, err := range all {
 				if err != nil {

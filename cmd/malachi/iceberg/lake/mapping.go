@@ -70,7 +70,7 @@ func StoreMapping(state *ledger.State, m *rows.Mapping) (err error) {
 	}
 	state.IsChecked = !state.NeedsCheck()
 	if m.HasNewRewrite() {
-		state.RewriteBefore = max(state.Rows, 1)
+		state.RewriteBefore, state.RewriteAfter = max(state.Rows, 1), 0
 	}
 	if state.Columns, err = json.Marshal(m.Columns()); err != nil {
 		return err

@@ -10,6 +10,8 @@ type Layout struct {
 	// RewriteBefore, if not 0, is the `_sequence` below which rows can lack the cells of a pending
 	// column.
 	RewriteBefore int64 `json:"rewrite_before,omitempty"`
+	// RewriteAfter, if not 0, is a sequence number after which all files have the pending columns.
+	RewriteAfter int64 `json:"rewrite_after,omitempty"`
 	// Misfits counts the rows in which a declared field did not fit its column.
 	Misfits int64 `json:"misfits,omitempty"`
 	// IsChecked means that Faults has all that a repair would correct in the rows of 0.8.0.

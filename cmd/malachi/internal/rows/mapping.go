@@ -28,7 +28,7 @@ type Family struct {
 	Names []string `json:"names"`
 	// Schemas is ordered by version, which IDs need not be.
 	Schemas []schema.ID `json:"schemas"`
-	// FirstNames has the first name of each record type that was renamed, by a later name.
+	// FirstNames has the Source.Record of each renamed record type, by its other names.
 	FirstNames map[string]string `json:"first_names,omitempty"`
 	// HasUndeclared means that a row has a member that its JSON schema does not declare.
 	HasUndeclared bool `json:"undeclared,omitempty"`
@@ -104,7 +104,8 @@ func (s *Source) isValid(families int) bool { return s != nil && s.Family >= 0 &
 // table. It returns false if they are damaged.
 func RestoreMapping(format Format, columns []*Column, families []*Family) (_ *Mapping, ok bool) {
 	m := &Mapping{Families: families, format: format, root: Column{Kind: shape.Record, Fields: columns}}
-	return m, !slices.Contains(families, nil) && m.root.hasValidFields(len(families))
+	isDamaged := func(f *Family) bool { return f == nil || len(f.Names) == 0 }
+	return m, !slices.ContainsFunc(families, isDamaged) && m.root.hasValidFields(len(families))
 }
 
 // Columns returns the columns of the values' fields so far.
@@ -117,6 +118,14 @@ func (m *Mapping) Layout() *Column {
 
 // HasNewRewrite reports whether the rows so far have come to need a rewrite since RestoreMapping.
 func (m *Mapping) HasNewRewrite() bool { return m.hasNewRewrite }
+
+// HasNestedRetired reports whether a record below the row has a retired column.
+func (m *Mapping) HasNestedRetired() (has bool) {
+	m.root.visitRecords("", func(record *Column, _ string) {
+		has = has || (record != &m.root && slices.ContainsFunc(record.Fields, func(c *Column) bool { return c.IsRetired }))
+	})
+	return has
+}
 
 // FinishRewrite declares that a Filler has found nothing left to do in any row.
 func (m *Mapping) FinishRewrite() {

@@ -9,8 +9,11 @@ import (
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-// maxDefaultBytes bounds the stored default of a field.
-const maxDefaultBytes = 4 << 10
+// These bound what is stored of a field or a type.
+const (
+	maxDefaultBytes = 4 << 10
+	maxAliases      = 16
+)
 
 // fieldKey identifies a field in one version of a record type.
 type fieldKey struct {
@@ -71,11 +74,15 @@ func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType boo
 	return m
 }
 
-// followTypeName finds the first name of a renamed type, which its sources keep.
+// followTypeName finds the name under which a renamed type was first met, which its sources keep.
 func (m *matcher) followTypeName(isOnlyType bool) {
-	family, known, name := m.versions(), m.listRecordTypes(m.record, m.family), m.typeName
-	for _, former := range append([]string{name}, m.declared.Aliases...) {
-		if first := family.findFirstName(cutNamespace(former), known); slices.Contains(known, first) {
+	family, known := m.versions(), m.listRecordTypes(m.record, m.family)
+	names := []string{m.typeName}
+	for _, alias := range m.declared.Aliases[:min(len(m.declared.Aliases), maxAliases)] {
+		names = append(names, cutNamespace(alias))
+	}
+	for _, name := range names {
+		if first := family.findFirstName(name, known); slices.Contains(known, first) {
 			m.typeName = first
 			break
 		}
@@ -83,7 +90,10 @@ func (m *matcher) followTypeName(isOnlyType bool) {
 	if isOnlyType && len(known) == 1 {
 		m.typeName = known[0]
 	}
-	if m.typeName != name {
+	for _, name := range names {
+		if name == m.typeName {
+			continue
+		}
 		if family.FirstNames == nil {
 			family.FirstNames = map[string]string{}
 		}
@@ -307,7 +317,6 @@ func (m *matcher) limitDefault(text, path string) string {
 
 // addAliases lets earlier versions find the column if their records come later.
 func (m *matcher) addAliases(position int, f *shape.Field) {
-	const maxAliases = 16
 	for _, alias := range f.Aliases[:min(len(f.Aliases), maxAliases)] {
 		isDeclared := slices.ContainsFunc(m.declared.Fields, func(f shape.Field) bool { return f.Name == alias })
 		if !isDeclared && len(alias) <= maxNameBytes && !m.isFormerNameKnown(alias, position) {

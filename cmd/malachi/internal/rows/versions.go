@@ -76,6 +76,7 @@ func (c *Converter) bindVersion(s schema.Compiled, message string) (_ *binding, 
 	case family >= 0:
 	case c.countEntries() < maxEntries:
 		family = c.adopt(v, message)
+		c.adoptOtherMessages(s)
 	default:
 		c.say("warning: the schemas have too many versions and fields, so the renames and defaults of schema %d "+
 			"are not applied", s.ID)
@@ -149,6 +150,19 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 		record.dropFields(func(f *Column) bool { return f.IsRetired && f.isNew })
 	})
 	return family
+}
+
+// adoptOtherMessages lets the other known messages of a Protobuf file follow its version. Their rows
+// need their type's name as soon as the file has several.
+func (c *Converter) adoptOtherMessages(s schema.Compiled) {
+	for _, f := range c.Families {
+		if f.Type != schema.Protobuf || s.Type != schema.Protobuf || slices.Contains(f.Schemas, s.ID) {
+			continue
+		}
+		if v := c.findRelative(f, history{}, s.ID, f.Names[0]); v != nil {
+			c.adopt(v, f.Names[0])
+		}
+	}
 }
 
 func lastIndex(ids []schema.ID, is func(schema.ID) bool) int {
