@@ -3,8 +3,8 @@
 #
 # Only `data` is required. An environment variable `MALACHI_<KEY>` overrides the file, as in
 # `MALACHI_LOG_LEVEL=debug`; separate list items with commas. Unknown keys and variables are errors.
-# Only variables that commonly serve other purposes, such as `MALACHI_VERSION`, `MALACHI_IMAGE` and
-# `MALACHI_URL`, are ignored.
+# Only the variables of the CLI and `malachi-iceberg` are ignored, and those that commonly serve
+# other purposes, such as `MALACHI_VERSION`, `MALACHI_IMAGE` and `MALACHI_URL`.
 # A change takes effect after a restart, unless the description of its setting says otherwise.
 #
 # Durations need a unit: 200ms, 15m, 1h 30m, 7 days. Sizes are in bytes, or have a decimal (kB, MB,

@@ -274,7 +274,8 @@ func TestFieldHasOneColumnThroughCompatibleChanges(t *testing.T) {
 					rows, columns := e.findResult()
 					want := slices.Concat(rows, rows, []string{strings.TrimSpace(strings.Repeat("(null) ", len(columns)))})
 					got, err := w.readRows(columns...)
-					if slices.Sort(got); err != nil || !slices.Equal(got, slices.Sorted(slices.Values(want))) {
+					slices.Sort(got)
+					if err != nil || !slices.Equal(got, slices.Sorted(slices.Values(want))) {
 						t.Errorf("got %q (%v), want %q", got, err, want)
 					}
 					if fields := w.describeFields(); e.fields != "" && order != "newest first" && fields != e.fields {

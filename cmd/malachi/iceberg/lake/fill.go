@@ -53,8 +53,8 @@ func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler)
 	return f, err
 }
 
-// Rewrite fills the pending columns until about the deadline. The commit that gives them their names
-// requires the snapshot in which no row was found to lack a cell (INV-I4).
+// Rewrite fills the pending columns until about the deadline. The commit that gives them their
+// names requires the snapshot in which no row was found to lack a cell (INV-I4).
 func (t *Table) Rewrite(ctx context.Context, deadline time.Time) error {
 	err := t.fail(ctx, t.rewrite(ctx, deadline))
 	if !t.State.IsRewriting() {
@@ -128,8 +128,9 @@ func (f *filler) finish(ctx context.Context) error {
 	return f.Commit(ctx)
 }
 
-// needsRewrite reports whether a row of a file changes, or the file may lack the successor of a nested
-// column. DuckDB reads a null struct as an empty one if the file has none of its present fields.
+// needsRewrite reports whether a row of a file changes, or the file may lack the successor of a
+// nested column. DuckDB reads a null struct as an empty one if the file has none of its present
+// fields.
 func (f *filler) needsRewrite(ctx context.Context, file iceberg.DataFile) (needsRewrite bool, _ error) {
 	key, _ := f.base.place.findKey(file.FilePath())
 	attempt, _ := f.table.findDirectories().FindAttempt(key) // 0 for another engine's file

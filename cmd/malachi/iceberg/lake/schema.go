@@ -94,8 +94,8 @@ func (e *evolution) extendFields(fields []iceberg.NestedField, columns []*rows.C
 	return fields, nil
 }
 
-// renameFields returns a copy of the fields with the names of their columns, and without the retired
-// fields whose columns are gone.
+// renameFields returns a copy of the fields with the names of their columns, and without the
+// retired fields whose columns are gone.
 func renameFields(fields []iceberg.NestedField, columns []*rows.Column) (renamed []iceberg.NestedField, _ error) {
 	names, isTaken := map[int]string{}, map[string]bool{}
 	for i, c := range columns {

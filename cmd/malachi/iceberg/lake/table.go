@@ -26,7 +26,8 @@ import (
 type Table struct {
 	// State is that of the last load or commit.
 	State ledger.State
-	// Turn, if not nil, has the capacity 1. Of the tables that share it, one at a time rewrites files.
+	// Turn, if not nil, has the capacity 1. Of the tables that share it, one at a time rewrites
+	// files.
 	Turn chan struct{}
 
 	catalog     Catalog

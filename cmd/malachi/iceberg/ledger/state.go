@@ -16,8 +16,8 @@ const (
 	// Property is the table property that holds the State. Unlike the summary of a snapshot, it
 	// survives the maintenance of other engines.
 	Property = "malachi.state"
-	// Version is the format of the state, and of the files that it names. Each commit stores it, and
-	// a state of an earlier version means the same in this one.
+	// Version is the format of the state, and of the files that it names. Each commit stores it,
+	// and a state of an earlier version means the same in this one.
 	Version = 2
 	// maxListedGaps is how many of the latest gaps a state describes.
 	maxListedGaps = 20

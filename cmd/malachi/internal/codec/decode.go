@@ -43,8 +43,8 @@ type Decoder struct {
 	// MayHaveBinaryKeys exempts the prefixes of keys from NeedsSchemas. A number of 8 bytes often
 	// looks like one. A filter has no exemption, because it would drop the record.
 	MayHaveBinaryKeys bool
-	// FindVersion, if not nil, returns the ID and the number of a subject's version, or of its latest
-	// version for 0. Both are 0 if it is not available.
+	// FindVersion, if not nil, returns the ID and the number of a subject's version, or of its
+	// latest version for 0. Both are 0 if it is not available.
 	FindVersion func(subject string, version int32) (schema.ID, int32)
 
 	inner  schema.Decoder
@@ -56,7 +56,8 @@ type Decoder struct {
 	isRegistryDown bool
 	err            error
 
-	// versions has the IDs that were looked up in the subject versionsOf, or 0 for a deleted version.
+	// versions has the IDs that were looked up in the subject versionsOf, or 0 for a deleted
+	// version.
 	versionsOf string
 	versions   map[int32]schema.ID
 

@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	// stateVersion is that of a new export without further flags. An existing one keeps its version.
+	// stateVersion is that of a new export without further flags. An existing one keeps its
+	// version.
 	stateVersion = sequenceVersion
 	// sequenceVersion is the first version whose files have the columns sequence and partition.
 	sequenceVersion = 2

@@ -312,7 +312,8 @@ func (c *Column) describeType() string {
 	return string(c.Kind)
 }
 
-// bindStored returns the binding for JSON that has the column's own types, such as a stored default.
+// bindStored returns the binding for JSON that has the column's own types, such as a stored
+// default.
 func bindStored(c *Column) *binding {
 	b := &binding{column: c, kind: c.Kind}
 	if c.Items != nil {

@@ -59,8 +59,8 @@ func ParseTimeOfDay(text string) (cell any) {
 type cellReader struct {
 	in   *jsontext.Decoder
 	size int // of the cells, in memory or as JSON Lines
-	// hasMisfit means that a declared field has no column, or does not fit it. misfit is the path of
-	// the first such field.
+	// hasMisfit means that a declared field has no column, or does not fit it. misfit is the path
+	// of the first such field.
 	hasMisfit bool
 	misfit    string
 	// hasUndeclared means that the value has a member that its schema does not declare.

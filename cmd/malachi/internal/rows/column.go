@@ -41,8 +41,8 @@ type Column struct {
 	// IsPending means that earlier rows lack their cells until a rewrite has ended.
 	IsPending bool `json:"pending,omitempty"`
 	// Into, if not 0, is the position of another column of the same field in the record, counted
-	// from 1. If IsRetired, a rewrite moves this column's cells there. Otherwise 0.8.0 has split the
-	// field, and only a repair retires this column.
+	// from 1. If IsRetired, a rewrite moves this column's cells there. Otherwise 0.8.0 has split
+	// the field, and only a repair retires this column.
 	Into      int  `json:"into,omitempty"`
 	IsRetired bool `json:"retired,omitempty"`
 

@@ -164,8 +164,8 @@ func (m *Mapping) findWrapper(family int, id schema.ID) (position int) {
 	return position
 }
 
-// findWrappedJSON returns the value of a version that declares no fields, such as {"type":"object"},
-// or else "".
+// findWrappedJSON returns the value of a version that declares no fields, such as
+// {"type":"object"}, or else "".
 func (v *versionFiller) findWrappedJSON(cells []any) (json string) {
 	if v.wrapper >= 0 && v.wrapper < len(cells) && v.mapping.root.Fields[v.wrapper].Kind == shape.JSON {
 		json, _ = cells[v.wrapper].(string)
@@ -178,7 +178,8 @@ func (v *versionFiller) isOpen() bool {
 	return v.family >= 0 && v.mapping.Families[v.family].Type == schema.JSON
 }
 
-// fillFields takes the cells of a value's fields, and its JSON if the cells may lack a part of that.
+// fillFields takes the cells of a value's fields, and its JSON if the cells may lack a part of
+// that.
 func (v *versionFiller) fillFields(cells []any, json []byte) []any {
 	v.fillResult = fillResult{}
 	filled, _ := v.fillRecord(&v.mapping.root, cells, json, !v.needsPending)
@@ -347,8 +348,8 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 	return added
 }
 
-// findLacking returns the source of a column that can have a cell, although the version's record type
-// lacks its field. It returns nil for any other column.
+// findLacking returns the source of a column that can have a cell, although the version's record
+// type lacks its field. It returns nil for any other column.
 func (v *versionFiller) findLacking(c *Column, typeName string) *Source {
 	family, sources := v.mapping.Families[v.family], c.listSources(v.family, typeName)
 	if c.Into != 0 || len(sources) == 0 || family.hasField(sources, v.id) {

@@ -63,7 +63,8 @@ func (f *Family) hasField(sources []*Source, id schema.ID) bool {
 	})
 }
 
-// findAddition returns the next of a column's sources after a version that has none of them, or nil.
+// findAddition returns the next of a column's sources after a version that has none of them, or
+// nil.
 func (f *Family) findAddition(sources []*Source, id schema.ID) (next *Source) {
 	if f.hasField(sources, id) {
 		return nil
@@ -85,8 +86,8 @@ type Source struct {
 	Field  string `json:"field"`
 	// Number identifies a Protobuf field. Any other field is identified by its name.
 	Number int `json:"number,omitempty"`
-	// Since is the earliest version that is known to have the field, or 0 if only an alias names it.
-	// Until, if not 0, is the first later version that lacks its name or number.
+	// Since is the earliest version that is known to have the field, or 0 if only an alias names
+	// it. Until, if not 0, is the first later version that lacks its name or number.
 	Since schema.ID `json:"since,omitempty"`
 	Until schema.ID `json:"until,omitempty"`
 	// IsAdded means that the version before Since is known to lack it.
@@ -100,8 +101,8 @@ type Source struct {
 
 func (s *Source) isValid(families int) bool { return s != nil && s.Family >= 0 && s.Family < families }
 
-// RestoreMapping takes ownership of stored columns and families, which are empty for a new export or
-// table. It returns false if they are damaged.
+// RestoreMapping takes ownership of stored columns and families, which are empty for a new export
+// or table. It returns false if they are damaged.
 func RestoreMapping(format Format, columns []*Column, families []*Family) (_ *Mapping, ok bool) {
 	m := &Mapping{Families: families, format: format, root: Column{Kind: shape.Record, Fields: columns}}
 	isDamaged := func(f *Family) bool { return f == nil || len(f.Names) == 0 }

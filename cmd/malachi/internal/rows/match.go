@@ -221,8 +221,8 @@ func (m *matcher) linkDuplicate(primary int, f *shape.Field, declared *shape.Typ
 	return primary
 }
 
-// joinNamesake returns the position of a field's column. If the field was renamed, and another record
-// type has a column of the new name, the field moves there with its earlier cells.
+// joinNamesake returns the position of a field's column. If the field was renamed, and another
+// record type has a column of the new name, the field moves there with its earlier cells.
 func (m *matcher) joinNamesake(position int, f *shape.Field, path string) int {
 	c := m.record.Fields[position]
 	isShared := slices.ContainsFunc(c.Sources, func(s *Source) bool { return !m.owns(s) })

@@ -117,8 +117,9 @@ func (b *binder) nameColumns() {
 	})
 }
 
-// clearContestedNames finds the renamed fields of an export whose new names other columns have. Such
-// a field cannot keep its first name, because a query of the new name would read the other column.
+// clearContestedNames finds the renamed fields of an export whose new names other columns have.
+// Such a field cannot keep its first name, because a query of the new name would read the other
+// column.
 func (b *binder) clearContestedNames(record *Column, prefix string) {
 	holders := b.listHolders(record)
 	for _, c := range record.Fields {

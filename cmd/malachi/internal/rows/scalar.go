@@ -115,8 +115,8 @@ func parseDecimal(text string, scale int) any {
 	return nil
 }
 
-// parseTimeNumber takes a time in its unit. Avro's JSON has a number after the year 9999, and in the
-// versions of a schema that lack the logical type.
+// parseTimeNumber takes a time in its unit. Avro's JSON has a number after the year 9999, and in
+// the versions of a schema that lack the logical type.
 func parseTimeNumber(b *binding, text string) any {
 	const secondsPerDay = 24 * 60 * 60
 	const maxSeconds = math.MaxInt64/1_000_000 - 1 // files have microseconds

@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-// maxEntries bounds the versions and sources of a mapping. The fields of further schemas are matched
-// only by their names.
+// maxEntries bounds the versions and sources of a mapping. The fields of further schemas are
+// matched only by their names.
 const maxEntries = 10 * maxColumns
 
 // history has the versions of a subject, oldest first.
@@ -100,7 +100,8 @@ func (c *Converter) findHistory(v *version, message string) history {
 	return history{subjects[0], c.decoder.ListVersions(subjects[0])}
 }
 
-// relate lets the JSON schemas of a subject find each other, because their titles can change freely.
+// relate lets the JSON schemas of a subject find each other, because their titles can change
+// freely.
 func (h history) relate(v *version) {
 	if v.Type == schema.JSON && slices.Contains(h.ids, v.ID) {
 		v.names = append(v.names, "/"+h.subject)
@@ -130,7 +131,8 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 	if isFirst && slices.ContainsFunc(c.root.Fields, (*Column).isUnclaimed) {
 		adoptEach(slices.All(earlier), claimsOnly) // 0.8.0 did not store which versions it has seen
 	}
-	// The versions between have no records, but their aliases can be the only link between two names.
+	// The versions between have no records, but their aliases can be the only link between two
+	// names.
 	isKnown := func(id schema.ID) bool { return slices.Contains(f.Schemas, id) }
 	if last := lastIndex(earlier, isKnown); last >= 0 {
 		adoptEach(slices.All(earlier[last+1:]), adoptsAll)
@@ -152,8 +154,8 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 	return family
 }
 
-// adoptOtherMessages lets the other known messages of a Protobuf file follow its version. Their rows
-// need their type's name as soon as the file has several.
+// adoptOtherMessages lets the other known messages of a Protobuf file follow its version. Their
+// rows need their type's name as soon as the file has several.
 func (c *Converter) adoptOtherMessages(s schema.Compiled) {
 	for _, f := range c.Families {
 		if f.Type != schema.Protobuf || s.Type != schema.Protobuf || slices.Contains(f.Schemas, s.ID) {
