@@ -4,7 +4,6 @@ package lake
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -47,14 +46,21 @@ func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler)
 		return nil, err
 	}
 	f := &filler{rewriter: r, mapping: m, rows: of}
+	if f.State.RewriteAfter == 0 || m.HasNewRewrite() {
+		f.State.RewriteAfter = t.findSequence()
+	}
 	f.batch, f.fields, err = r.mapLayout(m.Layout())
 	return f, err
 }
 
-// Rewrite fills the pending columns until about the deadline. The commit that gives them their names
-// requires the snapshot in which no row was found to lack a cell (INV-I4).
+// Rewrite fills the pending columns until about the deadline. The commit that gives them their
+// names requires the snapshot in which no row was found to lack a cell (INV-I4).
 func (t *Table) Rewrite(ctx context.Context, deadline time.Time) error {
-	return t.fail(ctx, t.rewrite(ctx, deadline))
+	err := t.fail(ctx, t.rewrite(ctx, deadline))
+	if !t.State.IsRewriting() {
+		t.filled = filledFiles{}
+	}
+	return err
 }
 
 func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
@@ -91,7 +97,6 @@ func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
 	}
 	switch {
 	case isDone:
-		t.filled = filledFiles{}
 		return f.finish(ctx)
 	case len(f.removed) == 0:
 		return nil
@@ -113,7 +118,7 @@ func (f *filler) hasOnlyLaterRows(file iceberg.DataFile) bool {
 // finish drops the retired columns, names the pending ones, and commits.
 func (f *filler) finish(ctx context.Context) error {
 	f.mapping.FinishRewrite()
-	f.State.RewriteBefore = 0
+	f.State.RewriteBefore, f.State.RewriteAfter = 0, 0
 	if len(f.removed) == 0 {
 		f.operation = table.OpReplace
 	}
@@ -123,10 +128,16 @@ func (f *filler) finish(ctx context.Context) error {
 	return f.Commit(ctx)
 }
 
-// fillFile replaces a file if one of its rows changes.
-func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
-	files, needsRewrite := []iceberg.DataFile{file}, false
-	if err := f.withRows(ctx, files, func(all batches) error {
+// needsRewrite reports whether a row of a file changes, or the file may lack the successor of a
+// nested column. DuckDB reads a null struct as an empty one if the file has none of its present
+// fields.
+func (f *filler) needsRewrite(ctx context.Context, file iceberg.DataFile) (needsRewrite bool, _ error) {
+	key, _ := f.base.place.findKey(file.FilePath())
+	attempt, _ := f.table.findDirectories().FindAttempt(key) // 0 for another engine's file
+	if attempt <= f.State.RewriteAfter && f.mapping.HasNestedRetired() {
+		return true, nil
+	}
+	err := f.withRows(ctx, []iceberg.DataFile{file}, func(all batches) error {
 		for batch, err := range all {
 			if err != nil {
 				return err
@@ -138,18 +149,30 @@ func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
 			}
 		}
 		return nil
-	}); err != nil || !needsRewrite {
+	})
+	return needsRewrite, err
+}
+
+// fillFile replaces a file if it needs that.
+func (f *filler) fillFile(ctx context.Context, file iceberg.DataFile) error {
+	if needsRewrite, err := f.needsRewrite(ctx, file); err != nil || !needsRewrite {
 		return err
 	}
-	return f.replace(ctx, files, func(all batches) batches {
+	return f.replace(ctx, []iceberg.DataFile{file}, func(all batches) batches {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			for batch, err := range all {
-				if err == nil {
-					batch = f.fillBatch(batch)
-				}
-				if !yield(batch, err) {
+				if err != nil {
+					yield(nil, err)
 					return
 				}
+				for start := 0; start < int(batch.NumRows()); {
+					part := f.fillRows(batch, start)
+					start += int(part.NumRows())
+					if !yield(part, nil) {
+						return
+					}
+				}
+				batch.Release()
 			}
 		}
 	})
@@ -164,29 +187,32 @@ func (f *filler) changesRow(batch arrow.RecordBatch) bool {
 	return false
 }
 
-// fillBatch releases its argument.
-func (f *filler) fillBatch(batch arrow.RecordBatch) arrow.RecordBatch {
-	defer batch.Release()
-	builder := array.NewRecordBuilder(memory.DefaultAllocator, f.batch)
-	for i := range int(batch.NumRows()) {
-		cells, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, i))
+// fillRows returns the rows of a batch from start on, or fewer if their defaults are large.
+func (f *filler) fillRows(batch arrow.RecordBatch, start int) arrow.RecordBatch {
+	builder, end := array.NewRecordBuilder(memory.DefaultAllocator, f.batch), start
+	for added := 0; end < int(batch.NumRows()) && added < bufferBytes; end++ {
+		cells, outcome := f.rows.Fill(readRecord(f.fields, batch.Column, end))
+		added += outcome.AddedBytes
+		f.State.LargestRow = max(f.State.LargestRow, outcome.AddedBytes)
 		if outcome.HasChanged {
 			f.changed++
 		}
 		if outcome.HasMisfit {
 			f.State.Misfits++
 		}
-		for j := range f.fields {
-			if f.fields[j].column != nil {
-				f.fields[j].appendField(builder.Field(j), cells)
+		for i := range f.fields {
+			if f.fields[i].column != nil {
+				f.fields[i].appendField(builder.Field(i), cells)
 			}
 		}
 	}
-	columns := slices.Clone(batch.Columns()) // those of other engines stay as they are
-	for j := range f.fields {
-		if f.fields[j].column != nil {
-			columns[j] = builder.Field(j).NewArray()
+	columns := make([]arrow.Array, len(f.fields))
+	for i := range f.fields {
+		if f.fields[i].column != nil {
+			columns[i] = builder.Field(i).NewArray()
+		} else { // another engine has added it
+			columns[i] = array.NewSlice(batch.Column(i), int64(start), int64(end))
 		}
 	}
-	return array.NewRecordBatch(f.batch, columns, batch.NumRows())
+	return array.NewRecordBatch(f.batch, columns, int64(end-start))
 }

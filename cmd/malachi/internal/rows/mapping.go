@@ -28,8 +28,18 @@ type Family struct {
 	Names []string `json:"names"`
 	// Schemas is ordered by version, which IDs need not be.
 	Schemas []schema.ID `json:"schemas"`
+	// FirstNames has the Source.Record of each renamed record type, by its other names.
+	FirstNames map[string]string `json:"first_names,omitempty"`
 	// HasUndeclared means that a row has a member that its JSON schema does not declare.
 	HasUndeclared bool `json:"undeclared,omitempty"`
+}
+
+// findFirstName returns the value of Source.Record for a record type. known has the candidates.
+func (f *Family) findFirstName(name string, known []string) string {
+	if first, isRenamed := f.FirstNames[name]; isRenamed && !slices.Contains(known, name) {
+		return first
+	}
+	return name
 }
 
 // precedes reports whether a schema is an earlier version than another. Every version precedes 0.
@@ -53,7 +63,8 @@ func (f *Family) hasField(sources []*Source, id schema.ID) bool {
 	})
 }
 
-// findAddition returns the next of a column's sources after a version that has none of them, or nil.
+// findAddition returns the next of a column's sources after a version that has none of them, or
+// nil.
 func (f *Family) findAddition(sources []*Source, id schema.ID) (next *Source) {
 	if f.hasField(sources, id) {
 		return nil
@@ -75,8 +86,8 @@ type Source struct {
 	Field  string `json:"field"`
 	// Number identifies a Protobuf field. Any other field is identified by its name.
 	Number int `json:"number,omitempty"`
-	// Since is the earliest version that is known to have the field, or 0 if only an alias names it.
-	// Until, if not 0, is the first later version that lacks its name or number.
+	// Since is the earliest version that is known to have the field, or 0 if only an alias names
+	// it. Until, if not 0, is the first later version that lacks its name or number.
 	Since schema.ID `json:"since,omitempty"`
 	Until schema.ID `json:"until,omitempty"`
 	// IsAdded means that the version before Since is known to lack it.
@@ -90,11 +101,12 @@ type Source struct {
 
 func (s *Source) isValid(families int) bool { return s != nil && s.Family >= 0 && s.Family < families }
 
-// RestoreMapping takes ownership of stored columns and families, which are empty for a new export or
-// table. It returns false if they are damaged.
+// RestoreMapping takes ownership of stored columns and families, which are empty for a new export
+// or table. It returns false if they are damaged.
 func RestoreMapping(format Format, columns []*Column, families []*Family) (_ *Mapping, ok bool) {
 	m := &Mapping{Families: families, format: format, root: Column{Kind: shape.Record, Fields: columns}}
-	return m, !slices.Contains(families, nil) && m.root.hasValidFields(len(families))
+	isDamaged := func(f *Family) bool { return f == nil || len(f.Names) == 0 }
+	return m, !slices.ContainsFunc(families, isDamaged) && m.root.hasValidFields(len(families))
 }
 
 // Columns returns the columns of the values' fields so far.
@@ -107,6 +119,14 @@ func (m *Mapping) Layout() *Column {
 
 // HasNewRewrite reports whether the rows so far have come to need a rewrite since RestoreMapping.
 func (m *Mapping) HasNewRewrite() bool { return m.hasNewRewrite }
+
+// HasNestedRetired reports whether a record below the row has a retired column.
+func (m *Mapping) HasNestedRetired() (has bool) {
+	m.root.visitRecords("", func(record *Column, _ string) {
+		has = has || (record != &m.root && slices.ContainsFunc(record.Fields, func(c *Column) bool { return c.IsRetired }))
+	})
+	return has
+}
 
 // FinishRewrite declares that a Filler has found nothing left to do in any row.
 func (m *Mapping) FinishRewrite() {
@@ -142,7 +162,7 @@ func (m *Mapping) listRecordTypes(record *Column, family int) (names []string) {
 // countEntries returns the number of versions and sources, which the stored state grows with.
 func (m *Mapping) countEntries() (n int) {
 	for _, f := range m.Families {
-		n += len(f.Schemas) + len(f.Names)
+		n += len(f.Schemas) + len(f.Names) + len(f.FirstNames)
 	}
 	m.root.visitRecords("", func(record *Column, _ string) {
 		for _, c := range record.Fields {
