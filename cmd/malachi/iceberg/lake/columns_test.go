@@ -83,139 +83,228 @@ type evolution struct {
 	fields, rows string
 }
 
-var evolutions = []evolution{{
-	"wider number", schema.Avro,
-	[][]string{
-		{avroRecord(`{"name":"price","type":"int"},{"name":"z","type":"int"}`), `{"price":10,"z":0}`},
-		{avroRecord(`{"name":"price","type":"double"},{"name":"z","type":"int"}`), `{"price":12.5,"z":0}`},
-	},
-	"price double, z long", "10 0; 12.5 0",
-}, {
-	"renames through a version without records", schema.Avro,
-	[][]string{
-		{avroRecord(`{"name":"name","type":"string"}`), `{"name":"ann"}`},
-		{avroRecord(`{"name":"buyer","type":"string","aliases":["name"]}`)},
-		{
-			avroRecord(`{"name":"customer","type":"string","aliases":["buyer"]},{"name":"name","type":"int","default":7}`),
-			`{"customer":"bob","name":1}`,
+var evolutions = []evolution{
+	{
+		"wider number", schema.Avro,
+		[][]string{
+			{avroRecord(`{"name":"price","type":"int"},{"name":"z","type":"int"}`), `{"price":10,"z":0}`},
+			{avroRecord(`{"name":"price","type":"double"},{"name":"z","type":"int"}`), `{"price":12.5,"z":0}`},
 		},
+		"price double, z long", "10 0; 12.5 0",
 	},
-	"customer string, name long", "ann 7; bob 1",
-}, {
-	"changes in a list of records", schema.Avro,
-	[][]string{{
-		avroRecord(`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord("I", `{"name":"n","type":"int"}`) + `]}}`),
-		`{"l":[{"n":1},null]}`,
-	}, {
-		avroRecord(`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord("I",
-			`{"name":"m","type":"double","aliases":["n"]},{"name":"c","type":"string","default":"EUR"}`) + `]}}`),
-		`{"l":[{"m":0.5,"c":"USD"}]}`,
-	}},
-	"l list", `[{"c":"EUR","m":1},null]; [{"c":"USD","m":0.5}]`,
-}, {
-	"logical types, bytes and unions", schema.Avro,
-	[][]string{{
-		avroRecord(`{"name":"at","type":"long"},{"name":"s","type":"string"},{"name":"u","type":"int"}`),
-		`{"at":1000,"s":"a","u":7}`,
-	}, {
-		avroRecord(`{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},{"name":"s","type":"bytes"},` +
-			`{"name":"u","type":["string","int"]}`),
-		`{"at":2000,"s":"/w==","u":3}`,
-	}},
-	"at timestamptz, s binary, u string", `1970-01-01T00:00:01Z YQ== 7; 1970-01-01T00:00:02Z /w== 3`,
-}, {
-	"a default for one record of a union", schema.Avro,
-	[][]string{
-		{nestedRecord("In", `{"name":"n","type":"int"}`), `{"n":1}`},
-		{`[` + nestedRecord("In", `{"name":"n","type":"int"}`) + `,` + nestedRecord("Out", `{"name":"o","type":"int"}`) + `]`, `{"o":2}`},
-		{`[` + nestedRecord("In", `{"name":"n","type":"int"}`) + `,` +
-			nestedRecord("Out", `{"name":"o","type":"int"},{"name":"c","type":"int","default":5}`) + `]`, `{"o":3,"c":4}`},
-	},
-	"", "",
-}, {
-	"swapped names and a zero value", schema.Protobuf,
-	[][]string{
-		{proto(`message M { string a = 1; string b = 2; }`), `{"a":"one","b":"two"}`},
-		{proto(`message M { string b = 1; string a = 2; bool paid = 3; }`), `{"b":"1","a":"2","paid":true}`},
-	},
-	"b string, a string, paid boolean", "one two false; 1 2 true",
-}, {
-	"an empty message, a list and a sign", schema.Protobuf,
-	[][]string{
-		{proto(`message M { message P {} P ping = 1; string tag = 2; int32 n = 3; }`), `{"ping":{},"tag":"a","n":-1}`, `{}`},
-		{
-			proto(`message M { message P { int32 n = 1; } P ping = 1; repeated string tag = 2; uint64 n = 3; }`),
-			`{"ping":{"n":1},"tag":["b","c"],"n":"18446744073709551615"}`,
+	{
+		"renames through a version without records",
+		schema.Avro,
+		[][]string{
+			{avroRecord(`{"name":"name","type":"string"}`), `{"name":"ann"}`},
+			{avroRecord(`{"name":"buyer","type":"string","aliases":["name"]}`)},
+			{
+				avroRecord(
+					`{"name":"customer","type":"string","aliases":["buyer"]},{"name":"name","type":"int","default":7}`,
+				),
+				`{"customer":"bob","name":1}`,
+			},
 		},
+		"customer string, name long",
+		"ann 7; bob 1",
 	},
-	"ping struct, tag list, n decimal(38, 0)", `{"n":0} ["a"] -1; (null) [] 0; {"n":1} ["b","c"] 18446744073709551615`,
-}, {
-	"a number that another field gets", schema.Protobuf,
-	[][]string{
-		{proto(`message M { optional int32 old = 1; }`), `{"old":1}`},
-		{proto(`message M { optional int32 n = 2; }`)},
-		{proto(`message M { optional int32 young = 1; optional int32 n = 2; }`), `{"young":2}`},
+	{
+		"changes in a list of records",
+		schema.Avro,
+		[][]string{
+			{
+				avroRecord(
+					`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord(
+						"I",
+						`{"name":"n","type":"int"}`,
+					) + `]}}`,
+				),
+				`{"l":[{"n":1},null]}`,
+			},
+			{
+				avroRecord(`{"name":"l","type":{"type":"array","items":["null",` + nestedRecord(
+					"I",
+					`{"name":"m","type":"double","aliases":["n"]},{"name":"c","type":"string","default":"EUR"}`,
+				) + `]}}`),
+				`{"l":[{"m":0.5,"c":"USD"}]}`,
+			},
+		},
+		"l list",
+		`[{"c":"EUR","m":1},null]; [{"c":"USD","m":0.5}]`,
 	},
-	"", "",
-}, {
-	"bytes that become a union, and a time of day", schema.Avro,
-	[][]string{{avroRecord(`{"name":"x","type":"bytes"},{"name":"t","type":"int"}`), `{"x":"dGVh","t":3600000}`}, {
-		avroRecord(`{"name":"x","type":["bytes","long"]},{"name":"t","type":{"type":"int","logicalType":"time-millis"}}`),
-		`{"x":1,"t":"02:00:00"}`,
-	}},
-	"", "",
-}, {
-	"a rename to the name that another record has", schema.Avro,
-	[][]string{{
-		`[` + nestedRecord("A", `{"name":"x","type":"int"}`) + `,` + nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
-		`{"x":1}`, `{"y":2}`,
-	}, {
-		`[{"type":"record","name":"A2","aliases":["A"],"fields":[{"name":"y","type":"int","aliases":["x"]}]},` +
-			nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
-		`{"A2":{"y":3}}`, `{"B":{"y":4}}`,
-	}, {
-		`[` + nestedRecord("A2", `{"name":"y","type":"int"},{"name":"n","type":"int","default":7}`) + `,` +
-			nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
-		`{"y":5,"n":0}`,
-	}},
-	"", "",
-}, {
-	"a reused number in a message that becomes a list", schema.Protobuf,
-	[][]string{
-		{proto(`message M { message I { optional int32 old = 2; } I i = 1; }`), `{"i":{"old":1}}`},
-		{proto(`message M { message I { optional int32 z = 3; } I i = 1; }`)},
-		{proto(`message M { message I { optional int32 price = 2; } I i = 1; }`), `{"i":{"price":100}}`},
-		{proto(`message M { message I { optional int32 price = 2; } repeated I i = 1; }`), `{"i":[]}`},
+	{
+		"logical types, bytes and unions",
+		schema.Avro,
+		[][]string{
+			{
+				avroRecord(`{"name":"at","type":"long"},{"name":"s","type":"string"},{"name":"u","type":"int"}`),
+				`{"at":1000,"s":"a","u":7}`,
+			},
+			{
+				avroRecord(
+					`{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},{"name":"s","type":"bytes"},` +
+						`{"name":"u","type":["string","int"]}`,
+				),
+				`{"at":2000,"s":"/w==","u":3}`,
+			},
+		},
+		"at timestamptz, s binary, u string",
+		`1970-01-01T00:00:01Z YQ== 7; 1970-01-01T00:00:02Z /w== 3`,
 	},
-	"i list", `[{"old":1,"price":null,"z":null}]; [{"old":null,"price":100,"z":null}]; []`,
-}, {
-	"an open object that gains a property", schema.JSON,
-	[][]string{{`{"type":"object"}`, `{"price":10}`}, {`{"properties":{"price":{"type":"integer"}}}`, `{"price":20}`}},
-	"", "",
-}, {
-	"a map of records that gain a property", schema.JSON,
-	[][]string{
-		{`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"}}}}`, `{"k":{"a":1,"b":2}}`},
-		{`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"},"b":{"type":"integer"}}}}`, `{}`},
+	{
+		"a default for one record of a union",
+		schema.Avro,
+		[][]string{
+			{nestedRecord("In", `{"name":"n","type":"int"}`), `{"n":1}`},
+			{
+				`[` + nestedRecord(
+					"In",
+					`{"name":"n","type":"int"}`,
+				) + `,` + nestedRecord(
+					"Out",
+					`{"name":"o","type":"int"}`,
+				) + `]`,
+				`{"o":2}`,
+			},
+			{`[` + nestedRecord("In", `{"name":"n","type":"int"}`) + `,` +
+				nestedRecord(
+					"Out",
+					`{"name":"o","type":"int"},{"name":"c","type":"int","default":5}`,
+				) + `]`, `{"o":3,"c":4}`},
+		},
+		"",
+		"",
 	},
-	"value map", `[{"key":"k","value":{"a":1,"b":2}}]; []`,
-}, {
-	"a field that returns", schema.Avro,
-	[][]string{
-		{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int"}`), `{"z":0,"n":1}`},
-		{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
-		{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int","default":7}`), `{"z":0,"n":3}`},
-		{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
+	{
+		"swapped names and a zero value", schema.Protobuf,
+		[][]string{
+			{proto(`message M { string a = 1; string b = 2; }`), `{"a":"one","b":"two"}`},
+			{proto(`message M { string b = 1; string a = 2; bool paid = 3; }`), `{"b":"1","a":"2","paid":true}`},
+		},
+		"b string, a string, paid boolean", "one two false; 1 2 true",
 	},
-	"z long, n long", "0 1; 0 7; 0 3; 0 (null)",
-}, {
-	"a member that is declared later", schema.JSON,
-	[][]string{
-		{`{"properties":{"n":{"type":"integer"}}}`, `{"n":1,"channel":"web"}`, `{"n":2}`},
-		{`{"properties":{"n":{"type":"number"},"channel":{"type":"string","default":"shop"}}}`, `{"n":0.5}`},
+	{
+		"an empty message, a list and a sign",
+		schema.Protobuf,
+		[][]string{
+			{
+				proto(`message M { message P {} P ping = 1; string tag = 2; int32 n = 3; }`),
+				`{"ping":{},"tag":"a","n":-1}`,
+				`{}`,
+			},
+			{
+				proto(`message M { message P { int32 n = 1; } P ping = 1; repeated string tag = 2; uint64 n = 3; }`),
+				`{"ping":{"n":1},"tag":["b","c"],"n":"18446744073709551615"}`,
+			},
+		},
+		"ping struct, tag list, n decimal(38, 0)",
+		`{"n":0} ["a"] -1; (null) [] 0; {"n":1} ["b","c"] 18446744073709551615`,
 	},
-	"", "",
-}}
+	{
+		"a number that another field gets", schema.Protobuf,
+		[][]string{
+			{proto(`message M { optional int32 old = 1; }`), `{"old":1}`},
+			{proto(`message M { optional int32 n = 2; }`)},
+			{proto(`message M { optional int32 young = 1; optional int32 n = 2; }`), `{"young":2}`},
+		},
+		"", "",
+	},
+	{
+		"bytes that become a union, and a time of day",
+		schema.Avro,
+		[][]string{
+			{avroRecord(`{"name":"x","type":"bytes"},{"name":"t","type":"int"}`), `{"x":"dGVh","t":3600000}`},
+			{
+				avroRecord(
+					`{"name":"x","type":["bytes","long"]},{"name":"t","type":{"type":"int","logicalType":"time-millis"}}`,
+				),
+				`{"x":1,"t":"02:00:00"}`,
+			},
+		},
+		"",
+		"",
+	},
+	{
+		"a rename to the name that another record has",
+		schema.Avro,
+		[][]string{
+			{
+				`[` + nestedRecord(
+					"A",
+					`{"name":"x","type":"int"}`,
+				) + `,` + nestedRecord(
+					"B",
+					`{"name":"y","type":"int"}`,
+				) + `]`,
+				`{"x":1}`,
+				`{"y":2}`,
+			},
+			{
+				`[{"type":"record","name":"A2","aliases":["A"],"fields":[{"name":"y","type":"int","aliases":["x"]}]},` +
+					nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
+				`{"A2":{"y":3}}`, `{"B":{"y":4}}`,
+			},
+			{
+				`[` + nestedRecord("A2", `{"name":"y","type":"int"},{"name":"n","type":"int","default":7}`) + `,` +
+					nestedRecord("B", `{"name":"y","type":"int"}`) + `]`,
+				`{"y":5,"n":0}`,
+			},
+		},
+		"",
+		"",
+	},
+	{
+		"a reused number in a message that becomes a list", schema.Protobuf,
+		[][]string{
+			{proto(`message M { message I { optional int32 old = 2; } I i = 1; }`), `{"i":{"old":1}}`},
+			{proto(`message M { message I { optional int32 z = 3; } I i = 1; }`)},
+			{proto(`message M { message I { optional int32 price = 2; } I i = 1; }`), `{"i":{"price":100}}`},
+			{proto(`message M { message I { optional int32 price = 2; } repeated I i = 1; }`), `{"i":[]}`},
+		},
+		"i list", `[{"old":1,"price":null,"z":null}]; [{"old":null,"price":100,"z":null}]; []`,
+	},
+	{
+		"an open object that gains a property",
+		schema.JSON,
+		[][]string{
+			{`{"type":"object"}`, `{"price":10}`},
+			{`{"properties":{"price":{"type":"integer"}}}`, `{"price":20}`},
+		},
+		"",
+		"",
+	},
+	{
+		"a map of records that gain a property",
+		schema.JSON,
+		[][]string{
+			{`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"}}}}`, `{"k":{"a":1,"b":2}}`},
+			{
+				`{"type":"object","additionalProperties":{"properties":{"a":{"type":"integer"},"b":{"type":"integer"}}}}`,
+				`{}`,
+			},
+		},
+		"value map",
+		`[{"key":"k","value":{"a":1,"b":2}}]; []`,
+	},
+	{
+		"a field that returns", schema.Avro,
+		[][]string{
+			{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int"}`), `{"z":0,"n":1}`},
+			{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
+			{avroRecord(`{"name":"z","type":"int"},{"name":"n","type":"int","default":7}`), `{"z":0,"n":3}`},
+			{avroRecord(`{"name":"z","type":"int"}`), `{"z":0}`},
+		},
+		"z long, n long", "0 1; 0 7; 0 3; 0 (null)",
+	},
+	{
+		"a member that is declared later", schema.JSON,
+		[][]string{
+			{`{"properties":{"n":{"type":"integer"}}}`, `{"n":1,"channel":"web"}`, `{"n":2}`},
+			{`{"properties":{"n":{"type":"number"},"channel":{"type":"string","default":"shop"}}}`, `{"n":0.5}`},
+		},
+		"", "",
+	},
+}
 
 // The results of these evolutions have columns in an order that depends on that of the records.
 var unorderedResults = map[string][]string{
@@ -272,7 +361,11 @@ func TestFieldHasOneColumnThroughCompatibleChanges(t *testing.T) {
 					w.add(client.Record{Tombstone: true})
 					w.syncSubject()
 					rows, columns := e.findResult()
-					want := slices.Concat(rows, rows, []string{strings.TrimSpace(strings.Repeat("(null) ", len(columns)))})
+					want := slices.Concat(
+						rows,
+						rows,
+						[]string{strings.TrimSpace(strings.Repeat("(null) ", len(columns)))},
+					)
 					got, err := w.readRows(columns...)
 					slices.Sort(got)
 					if err != nil || !slices.Equal(got, slices.Sorted(slices.Values(want))) {
@@ -298,8 +391,17 @@ func TestRenameKeepsTheColumnAndRewritesNothing(t *testing.T) {
 				`{"`+names[0]+`":"bob"}`)
 			w.syncSubject()
 			after, _ := w.engine().Schema().FindFieldByName(names[0])
-			if operation := w.engine().CurrentSnapshot().Summary.Operation; after.ID != before.ID || operation != table.OpAppend {
-				t.Errorf("%s has the ID %d after an %s, want %d after an append", names[0], after.ID, operation, before.ID)
+			if operation := w.engine().
+				CurrentSnapshot().
+				Summary.Operation; after.ID != before.ID ||
+				operation != table.OpAppend {
+				t.Errorf(
+					"%s has the ID %d after an %s, want %d after an append",
+					names[0],
+					after.ID,
+					operation,
+					before.ID,
+				)
 			}
 		}
 		w.wantFields("name string", "ann; bob; bob")
@@ -349,7 +451,11 @@ func TestTypeCanChangeAgainDuringARewrite(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.writeWidening(2)
 		check(t, w.load().Rewrite(t.Context(), time.Time{}))
-		w.writeValues(schema.Avro, avroRecord(`{"name":"cost","aliases":["price"],"type":["double","string"]}`), `{"cost":"free"}`)
+		w.writeValues(
+			schema.Avro,
+			avroRecord(`{"name":"cost","aliases":["price"],"type":["double","string"]}`),
+			`{"cost":"free"}`,
+		)
 		w.syncSubject()
 		w.wantFields("cost string", `10; 10; 0.5; free`)
 	})
@@ -413,7 +519,11 @@ func TestDefaultsCannotMakeARowOfAnySize(t *testing.T) {
 		old := w.encode(t, schema.Avro, version(""), `{"l":[`+strings.Repeat(`{"n":1},`, 10_000)+`{"n":1}]}`)
 		w.writeEncoded(old)
 		w.syncSubject()
-		w.writeValues(schema.Avro, version(`,{"name":"s","type":"string","default":"`+strings.Repeat("x", 4000)+`"}`), `{"l":[]}`)
+		w.writeValues(
+			schema.Avro,
+			version(`,{"name":"s","type":"string","default":"`+strings.Repeat("x", 4000)+`"}`),
+			`{"l":[]}`,
+		)
 		w.writeEncoded(old)
 		w.syncSubject()
 		const misfit = "the value does not fit its column: see _value"
@@ -426,9 +536,15 @@ func TestPendingColumnCannotShareItsNameWithAnotherEnginesColumn(t *testing.T) {
 		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int"}`), `{"n":1}`)
 		w.syncSubject()
 		w.change(func(tx *table.Transaction) error {
-			return tx.UpdateSchema(true, false).AddColumn([]string{"total"}, iceberg.PrimitiveTypes.Int64, "", false, nil).Commit()
+			return tx.UpdateSchema(true, false).
+				AddColumn([]string{"total"}, iceberg.PrimitiveTypes.Int64, "", false, nil).
+				Commit()
 		})
-		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int"},{"name":"total","type":"int","default":1}`), `{"n":2}`)
+		w.writeValues(
+			schema.Avro,
+			avroRecord(`{"name":"n","type":"int"},{"name":"total","type":"int","default":1}`),
+			`{"n":2}`,
+		)
 		wantUnfit(t, w.sync(), "rename that column")
 		w.wantRows("1", "n")
 	})
@@ -467,7 +583,12 @@ func TestRewriteKeepsWhatItCannotConvert(t *testing.T) {
 func TestColumnsThatAnotherEngineHasChangedStay(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		version := func(kind string) string {
-			return avroRecord(`{"name":"a","type":"int"},{"name":"r","type":` + nestedRecord("I", `{"name":"n","type":"`+kind+`"}`) + `}`)
+			return avroRecord(
+				`{"name":"a","type":"int"},{"name":"r","type":` + nestedRecord(
+					"I",
+					`{"name":"n","type":"`+kind+`"}`,
+				) + `}`,
+			)
 		}
 		w.writeValues(schema.Avro, version("int"), `{"a":1,"r":{"n":1}}`)
 		w.syncSubject()
@@ -490,9 +611,19 @@ func TestValidRecordsAreNotErrors(t *testing.T) {
 			`{"at":"2016-12-31T23:59:60z","x":9007199254740993}`, `{"n":1e30}`, `{"n":2e30}`)
 		run := w.syncSubject()
 		const misfit = `(null) (null) (null) the field "n" does not fit its column: see _value`
-		w.wantRows("2026-01-31T12:00:00.5Z (null) (null) (null); 2026-01-31T12:00:00Z 1000000000000000000 (null) (null); "+
-			"2017-01-01T00:00:00Z (null) 9.007199254740992e+15 (null); "+misfit+"; "+misfit, "at", "n", "x", "_error")
-		if n, warnings := run.Sum().Misfits, strings.Count(fmt.Sprint(w.log), `"n" does not fit`); n != 2 || warnings != 1 {
+		w.wantRows(
+			"2026-01-31T12:00:00.5Z (null) (null) (null); 2026-01-31T12:00:00Z 1000000000000000000 (null) (null); "+
+				"2017-01-01T00:00:00Z (null) 9.007199254740992e+15 (null); "+misfit+"; "+misfit,
+			"at",
+			"n",
+			"x",
+			"_error",
+		)
+		if n, warnings := run.Sum().Misfits, strings.Count(
+			fmt.Sprint(w.log),
+			`"n" does not fit`,
+		); n != 2 ||
+			warnings != 1 {
 			t.Errorf("%d misfits and %d warnings, want 2 and 1", n, warnings)
 		}
 	})
@@ -519,14 +650,19 @@ func TestColumnWithAFieldsNameHasThatField(t *testing.T) {
 
 func TestNewColumnsOfS3TablesHaveNoCapitals(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.writeValues(schema.JSON, `{"properties":{"orderId":{"properties":{"N":{"type":"integer"},"n":{"type":"integer"}}}}}`,
-			`{"orderId":{"N":1,"n":2}}`)
+		w.writeValues(
+			schema.JSON,
+			`{"properties":{"orderId":{"properties":{"N":{"type":"integer"},"n":{"type":"integer"}}}}}`,
+			`{"orderId":{"N":1,"n":2}}`,
+		)
 		catalog := lake.Uncompressed{lake.NewBucketCatalog(lake.Place{Bucket: w.store, Location: "s3://a--table-s3"})}
 		check(t, w.newWriter(catalog, false).Run(t.Context()))
 		engine, err := lake.OpenAsEngine(t.Context(), catalog, topicName)
 		check(t, err)
 		for column, doc := range map[string]string{"orderid": `"orderId".`, "orderid.n": "", "orderid.n_2": `"N".`} {
-			if f, ok := engine.Schema().FindFieldByName(column); !ok || strings.TrimPrefix(f.Doc, "Holds the field ") != doc {
+			if f, ok := engine.Schema().
+				FindFieldByName(column); !ok ||
+				strings.TrimPrefix(f.Doc, "Holds the field ") != doc {
 				t.Errorf("%s is %v in %v", column, f, engine.Schema())
 			}
 		}

@@ -63,7 +63,11 @@ func (w *world) writeSplitOrders() (newest [][]byte) {
 		address("to", "", `{"name":"zip","type":"int"}`)))
 	newest = w.encode(w.t, schema.Avro,
 		avroRecord(`{"name":"price","type":"double"},{"name":"buyer","type":"string","aliases":["name"]},`+
-			address("address", `"to"`, `{"name":"code","type":"double","aliases":["zip"]},{"name":"n","type":"int","default":9}`)+
+			address(
+				"address",
+				`"to"`,
+				`{"name":"code","type":"double","aliases":["zip"]},{"name":"n","type":"int","default":9}`,
+			)+
 			`,{"name":"currency","type":"string","default":"EUR"}`),
 		`{"price":1,"buyer":"carl","address":{"code":3,"n":3},"currency":"CHF"}`)
 	column := func(name, field, kind string) string {
@@ -73,8 +77,15 @@ func (w *world) writeSplitOrders() (newest [][]byte) {
 		return fmt.Sprintf(`{"name":%q,"field":%[1]q,"kind":"record","fields":[%s]}`, name, strings.Join(fields, ","))
 	}
 	w.writeReleased("["+strings.Join([]string{
-		column("price", "price", "integer"), column("name", "name", "string"), record("to", column("zip", "zip", "integer")),
-		column("price_2", "price", "double"), column("buyer", "buyer", "string"),
+		column(
+			"price",
+			"price",
+			"integer",
+		),
+		column("name", "name", "string"),
+		record("to", column("zip", "zip", "integer")),
+		column("price_2", "price", "double"),
+		column("buyer", "buyer", "string"),
 		record("address", column("code", "code", "double"), column("n", "n", "integer")),
 		column("currency", "currency", "string"),
 	}, ",")+"]",
@@ -103,13 +114,19 @@ func TestRepairMergesSplitColumnsInOneCommit(t *testing.T) {
 			for range 2 {
 				check(t, w.repair(w.subjectDeps()))
 				w.wantFields("price double, buyer string, address struct, currency string", want)
-				if n := len(w.engine().Metadata().Snapshots()); n != before+1 || w.engine().Schema().Field(14).ID != id {
+				if n := len(
+					w.engine().Metadata().Snapshots(),
+				); n != before+1 ||
+					w.engine().Schema().Field(14).ID != id {
 					t.Errorf("%d snapshots, want %d; or the renamed column has another ID", n, before+1)
 				}
 			}
 			w.writeEncoded(newest)
 			w.syncSubject()
-			w.wantFields("price double, buyer string, address struct, currency string", want+`; 1 carl {"code":3,"n":3} CHF`)
+			w.wantFields(
+				"price double, buyer string, address struct, currency string",
+				want+`; 1 carl {"code":3,"n":3} CHF`,
+			)
 		})
 	}
 }

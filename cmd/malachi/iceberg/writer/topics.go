@@ -63,7 +63,12 @@ func (w *Writer) addTopics(topics []string) {
 		if w.tables[topic] == nil {
 			t := lake.NewTable(w.deps.Catalog, topic)
 			t.Turn = w.turn
-			w.tables[topic] = &entry{topic: topic, table: t, backoff: newBackoff(), status: status{caughtUp: time.Now()}}
+			w.tables[topic] = &entry{
+				topic:   topic,
+				table:   t,
+				backoff: newBackoff(),
+				status:  status{caughtUp: time.Now()},
+			}
 		}
 	}
 }

@@ -78,9 +78,19 @@ func TestExportDoesNotGiveAFormerNameToAnotherField(t *testing.T) {
 	inv.Covers(t, "INV-I5")
 	var all schemas
 	bucket := memstore.New(memstore.Config{})
-	records := all.encode(t, schema.Protobuf, `syntax = "proto3"; message M { string a = 1; string b = 2; }`, `{"a":"1","b":"2"}`)
+	records := all.encode(
+		t,
+		schema.Protobuf,
+		`syntax = "proto3"; message M { string a = 1; string b = 2; }`,
+		`{"a":"1","b":"2"}`,
+	)
 	check(t, exportSubject(t, bucket, &all, records))
-	changed := all.encode(t, schema.Protobuf, `syntax = "proto3"; message M { string b = 1; string a = 2; }`, `{"b":"3","a":"4"}`)
+	changed := all.encode(
+		t,
+		schema.Protobuf,
+		`syntax = "proto3"; message M { string b = 1; string a = 2; }`,
+		`{"b":"3","a":"4"}`,
+	)
 	if err := exportSubject(t, bucket, &all, changed); !errors.Is(err, rows.ErrFilesOutdated) {
 		t.Errorf("got %v and %s, want a stop", err, readFieldCells(t, bucket))
 	}

@@ -149,8 +149,9 @@ None|None|None|DECIMAL(38,2)|None|None|None|None|None|None|False|0000000100`,
 				all.encode(t, schema.Avro, avroRecord(`{"name":"n","type":"double"},{"name":"N","type":"int"},
 					{"name":"in","type":{"type":"record","name":"I","fields":[{"name":"b","type":"int"}]}}`),
 					`{"n":0.5,"N":3,"in":{"b":2}}`)...),
-			append(all.encode(t, schema.Avro, `{"type":"record","name":"Other","fields":[{"name":"n","type":"boolean"}]}`,
-				`{"n":true}`),
+			append(
+				all.encode(t, schema.Avro, `{"type":"record","name":"Other","fields":[{"name":"n","type":"boolean"}]}`,
+					`{"n":true}`),
 				all.encode(t, schema.Avro, `"string"`, `"s"`)...),
 		},
 		lines: []string{

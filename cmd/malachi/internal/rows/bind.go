@@ -121,7 +121,10 @@ func (b *binder) enter(alternatives []*shape.Type) (leave func()) {
 // is the kind that the innermost items of the column have now, if any.
 func (b *binder) resolve(leaf shape.Kind, t *shape.Type) (*shape.Type, []*shape.Type) {
 	alternatives := t.ListAlternatives()
-	isRecursive := slices.ContainsFunc(alternatives, func(t *shape.Type) bool { return slices.Contains(b.enclosing, t) })
+	isRecursive := slices.ContainsFunc(
+		alternatives,
+		func(t *shape.Type) bool { return slices.Contains(b.enclosing, t) },
+	)
 	// A column that an earlier version made for a decimal keeps its kind, and so stays filled.
 	mayBeDecimal := leaf != shape.String && leaf != shape.Record && b.depth > 0
 	switch t = shape.Merge(alternatives); {

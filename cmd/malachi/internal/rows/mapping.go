@@ -123,7 +123,8 @@ func (m *Mapping) HasNewRewrite() bool { return m.hasNewRewrite }
 // HasNestedRetired reports whether a record below the row has a retired column.
 func (m *Mapping) HasNestedRetired() (has bool) {
 	m.root.visitRecords("", func(record *Column, _ string) {
-		has = has || (record != &m.root && slices.ContainsFunc(record.Fields, func(c *Column) bool { return c.IsRetired }))
+		has = has ||
+			(record != &m.root && slices.ContainsFunc(record.Fields, func(c *Column) bool { return c.IsRetired }))
 	})
 	return has
 }
