@@ -485,7 +485,7 @@ func TestSchemasOutsideASubjectAreOrderedByTheirRecords(t *testing.T) {
 }
 
 func TestEarlierRowsGetTheirTypeWhenAFileGainsAMessage(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		w.writeValues(schema.Protobuf, proto(`message A { int32 n = 1; }`), `{"n":1}`)
 		w.syncSubject()
 		w.writeValues(schema.Protobuf, proto(`message B { string s = 1; } message A { int32 n = 1; }`), `{"s":"x"}`)
@@ -581,7 +581,7 @@ func TestRewriteKeepsWhatItCannotConvert(t *testing.T) {
 }
 
 func TestColumnsThatAnotherEngineHasChangedStay(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		version := func(kind string) string {
 			return avroRecord(
 				`{"name":"a","type":"int"},{"name":"r","type":` + nestedRecord(

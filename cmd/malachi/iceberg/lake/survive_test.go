@@ -70,7 +70,7 @@ func TestErasureSurvivesMaintenanceAfterEachCommit(t *testing.T) {
 
 func TestGroupKeepsTheMarkersOfADeletedList(t *testing.T) {
 	inv.Covers(t, "INV-I2")
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		w.write("anna", "bob", "carl")
 		w.erase("anna")
 		_, stop := w.follow()
