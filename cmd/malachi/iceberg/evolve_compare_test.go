@@ -27,9 +27,14 @@ var readableName = regexp.MustCompile(`^[\p{Ll}\p{Lo}][\p{Ll}\p{Lo}\p{M}0-9_]*$`
 type columnComparer struct{ isExport bool }
 
 func (c columnComparer) compare(path string, got *foundColumn, want *wantedColumn) []string {
-	if !slices.Contains(columnTypes[want.kind], got.Type) {
+	permitted := append([]*wantedColumn{want}, want.wider...)
+	i := slices.IndexFunc(permitted, func(w *wantedColumn) bool {
+		return slices.Contains(columnTypes[w.kind], got.Type)
+	})
+	if i < 0 {
 		return []string{fmt.Sprintf("%s: got the type %s, want %s", path, got.Type, want.kind)}
 	}
+	want = permitted[i]
 	if differences := compareCells(path, got, want); differences != nil {
 		return differences
 	}

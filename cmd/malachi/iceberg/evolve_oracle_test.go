@@ -28,6 +28,8 @@ type wantedColumn struct {
 	spellings map[string]string
 	fields    []*wantedColumn
 	items     *wantedColumn
+	// wider has the same column in other kinds, which unused versions can have given it.
+	wider []*wantedColumn
 }
 
 // modelCell is a value at a place, with the version of the schema that it follows.
@@ -47,6 +49,8 @@ type versionedType struct {
 	version int
 	// distance counts the versions from that of the first record. A writer meets the nearest first.
 	distance int
+	// isUnused marks an earlier version without records. It can widen a column, but adds none.
+	isUnused bool
 }
 
 // at returns another type of the same version.
@@ -67,17 +71,20 @@ type columnOracle struct {
 }
 
 // describeRows returns the record whose fields are the columns.
-func (o columnOracle) describeRows(spans []versionSpan) *wantedColumn {
+func (o columnOracle) describeRows(spans []*versionSpan) *wantedColumn {
 	var types []versionedType
 	var cells []modelCell
 	for _, span := range spans {
-		for version := span.first; version <= span.last; version++ {
+		for version := span.earliest; version <= span.last; version++ {
 			root := o.roots[version]
+			if o.format == formatProtobuf && root.findType(span.message) == nil {
+				continue
+			}
 			if o.format == formatProtobuf && root.kind == kindUnion { // only this message counts
 				root = &modelType{kind: kindUnion, branches: []*modelType{root.findType(span.message)}}
 			}
 			distance := max(version-span.firstSeen, span.firstSeen-version)
-			types = append(types, versionedType{root, version, distance})
+			types = append(types, versionedType{root, version, distance, version < span.first})
 		}
 		for _, r := range span.records {
 			cells = append(cells, modelCell{place: r.label, value: r.value, version: r.version, lastVersion: span.last})
@@ -86,28 +93,52 @@ func (o columnOracle) describeRows(spans []versionSpan) *wantedColumn {
 	return o.describe(types, cells)
 }
 
-func (o columnOracle) describe(types []versionedType, cells []modelCell) *wantedColumn {
-	var alternatives []versionedType
+func expandUnions(types []versionedType) (alternatives []versionedType) {
 	for _, t := range types {
 		for _, alternative := range t.listAlternatives() {
 			alternatives = append(alternatives, t.at(alternative))
 		}
 	}
+	return alternatives
+}
+
+func listUsed(types []versionedType) []versionedType {
+	return slices.DeleteFunc(slices.Clone(types), func(t versionedType) bool { return t.isUnused })
+}
+
+func (o columnOracle) describe(types []versionedType, cells []modelCell) *wantedColumn {
 	cells = slices.DeleteFunc(slices.Clone(cells), func(c modelCell) bool { return c.value == nil })
-	column := &wantedColumn{kind: o.joinTypes(types, alternatives), cells: map[string]string{}}
-	switch column.kind {
+	joined := listUsed(types)
+	column := o.describeAs(o.joinTypes(joined), types, cells)
+	previous := column.kind
+	for _, t := range slices.Backward(types) {
+		if !t.isUnused {
+			continue
+		}
+		joined = append(joined, t)
+		if kind := o.joinTypes(joined); kind != previous {
+			column.wider = append(column.wider, o.describeAs(kind, types, cells))
+			previous = kind
+		}
+	}
+	return column
+}
+
+func (o columnOracle) describeAs(kind modelKind, types []versionedType, cells []modelCell) *wantedColumn {
+	column := &wantedColumn{kind: kind, cells: map[string]string{}}
+	switch kind {
 	case kindRecord:
-		column.fields = o.describeFields(alternatives, cells)
-		if slices.ContainsFunc(types, versionedType.isUnionOfRecords) {
+		column.fields = o.describeFields(expandUnions(types), cells)
+		if slices.ContainsFunc(listUsed(types), versionedType.isUnionOfRecords) {
 			column.fields = append(column.fields, describeTypeColumn(cells))
 		}
 		for _, c := range cells {
 			column.cells[c.place] = "record"
 		}
 	case kindList, kindMap:
-		o.describeItems(column, alternatives, cells)
+		o.describeItems(column, expandUnions(types), cells)
 	default:
-		describeScalars(column, types, cells)
+		describeScalars(column, listUsed(types), cells)
 	}
 	return column
 }
@@ -128,7 +159,7 @@ func describeScalars(column *wantedColumn, types []versionedType, cells []modelC
 }
 
 // joinTypes returns the kind of the one column for all versions of a type.
-func (o columnOracle) joinTypes(types, alternatives []versionedType) modelKind {
+func (o columnOracle) joinTypes(types []versionedType) modelKind {
 	if slices.ContainsFunc(types, versionedType.isMixedUnion) {
 		if findFirstMet(types).kind.isScalar() { // quotes would break the queries that exist
 			return kindString
@@ -137,7 +168,7 @@ func (o columnOracle) joinTypes(types, alternatives []versionedType) modelKind {
 	}
 	var kinds []modelKind
 	hasFields := false
-	for _, t := range alternatives {
+	for _, t := range expandUnions(types) {
 		kinds = append(kinds, t.kind)
 		hasFields = hasFields || len(t.fields) > 0
 	}
@@ -187,10 +218,12 @@ func (o columnOracle) describeFields(records []versionedType, cells []modelCell)
 	for _, record := range records {
 		for _, f := range record.listDeclared() {
 			types[f.id] = append(types[f.id], record.at(f.of))
-			owners[f.id] = append(owners[f.id], record)
+			if !record.isUnused {
+				owners[f.id] = append(owners[f.id], record)
+			}
 		}
 	}
-	for _, id := range slices.Sorted(maps.Keys(types)) {
+	for _, id := range slices.Sorted(maps.Keys(owners)) {
 		var members []modelCell
 		for _, c := range cells {
 			members = append(members, o.findMember(c, id))

@@ -11,11 +11,22 @@ type versionSpan struct {
 	first, last int
 	// firstSeen is the version of the first record.
 	firstSeen int
-	records   []modelRecord
+	// earliest is the first version that the writer knows, which can precede first.
+	earliest int
+	records  []modelRecord
 }
 
+// lookAhead says which versions a writer reads when it meets the first record of a span.
+type lookAhead int
+
+const (
+	looksNowhere    lookAhead = iota // a table
+	looksAtExisting                  // an export that has run after each round
+	looksAtAll                       // a fresh export
+)
+
 // listSpans ignores tombstones.
-func (e *evolvingTopic) listSpans(records []modelRecord) (spans []versionSpan) {
+func (e *evolvingTopic) listSpans(records []modelRecord, looks lookAhead) (spans []*versionSpan) {
 	for _, r := range records {
 		if r.value == nil {
 			continue
@@ -24,33 +35,48 @@ func (e *evolvingTopic) listSpans(records []modelRecord) (spans []versionSpan) {
 		if e.generator.format == formatProtobuf {
 			message = r.value.(recordValue).of.id
 		}
-		i := slices.IndexFunc(spans, func(span versionSpan) bool { return span.message == message })
+		i := slices.IndexFunc(spans, func(span *versionSpan) bool { return span.message == message })
+		isNewVersion := i < 0 || !spans[i].knows(r.version)
 		if i < 0 {
 			i = len(spans)
-			spans = append(spans, versionSpan{message: message, first: r.version, firstSeen: r.version})
+			spans = append(spans, e.startSpan(message, r, looks))
 		}
-		span := &spans[i]
-		span.first = min(span.first, r.version)
-		span.last = max(span.last, r.version)
-		span.records = append(span.records, r)
+		spans[i].use(r.version)
+		spans[i].records = append(spans[i].records, r)
+		// The other messages of a Protobuf file follow a new version, which can add `_type`.
+		for _, other := range spans {
+			if isNewVersion && !other.knows(r.version) && e.versions[r.version].root.findType(other.message) != nil {
+				other.use(r.version)
+			}
+		}
 	}
 	return spans
 }
 
-// lookAhead adds the versions that existed when an export met the first record of each span.
-func (e *evolvingTopic) lookAhead(spans []versionSpan, isFresh bool) []versionSpan {
-	for i, span := range spans {
-		spans[i].last = max(span.last, span.records[0].newestVersion)
-		if isFresh {
-			spans[i].last = len(e.versions) - 1
-		}
+func (e *evolvingTopic) startSpan(message int, r modelRecord, looks lookAhead) *versionSpan {
+	span := &versionSpan{message: message, first: r.version, last: r.version, firstSeen: r.version}
+	switch looks {
+	case looksNowhere:
+		span.earliest = r.version
+	case looksAtExisting:
+		span.last = r.newestVersion
+	case looksAtAll:
+		span.last = len(e.versions) - 1
 	}
-	return spans
+	return span
+}
+
+func (s *versionSpan) knows(version int) bool { return s.earliest <= version && version <= s.last }
+
+func (s *versionSpan) use(version int) {
+	s.earliest = min(s.earliest, version)
+	s.first = min(s.first, version)
+	s.last = max(s.last, version)
 }
 
 // canStopExport reports whether an export has met a change that can outdate its files.
 func (e *evolvingTopic) canStopExport(isFresh bool) bool {
-	spans := e.listSpans(e.records)
+	spans := e.listSpans(e.records, looksNowhere)
 	first := spans[0].firstSeen
 	last := first
 	for _, span := range spans {
@@ -58,7 +84,7 @@ func (e *evolvingTopic) canStopExport(isFresh bool) bool {
 		last = max(last, span.last)
 	}
 	if isFresh { // it has looked ahead, so only earlier versions can surprise it
-		last = slices.MaxFunc(spans, func(a, b versionSpan) int { return a.firstSeen - b.firstSeen }).firstSeen
+		last = slices.MaxFunc(spans, func(a, b *versionSpan) int { return a.firstSeen - b.firstSeen }).firstSeen
 	}
 	for _, version := range e.versions[first+1 : last+1] {
 		if slices.ContainsFunc(version.changes, func(c schemaChange) bool { return c.canStopExport }) {

@@ -113,14 +113,16 @@ func (e *evolvingTopic) checkTable(got foundRows) []string {
 	if differences := checkRows("table", got, e.records); differences != nil {
 		return differences
 	}
-	want := e.newOracle().describeRows(e.listSpans(e.records))
+	want := e.newOracle().describeRows(e.listSpans(e.records, looksNowhere))
 	return columnComparer{}.compareFields("table: ", got.Fields, want.fields)
 }
 
 func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
 	label := "export"
+	looks := looksAtExisting
 	if run.isFresh {
 		label = "fresh export"
+		looks = looksAtAll
 	}
 	held := e.records
 	switch {
@@ -129,11 +131,11 @@ func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
 	case run.code != exit.OK:
 		return []string{fmt.Sprintf("%s: got the exit code %d, want 0: %s", label, run.code, run.messages)}
 	}
-	spans := e.listSpans(held)
+	spans := e.listSpans(held, looks)
 	if differences := checkRows(label, got, held); differences != nil || len(spans) == 0 {
 		return differences
 	}
-	want := e.newOracle().describeRows(e.lookAhead(spans, run.isFresh))
+	want := e.newOracle().describeRows(spans)
 	return columnComparer{isExport: true}.compareFields(label+": ", got.Fields, want.fields)
 }
 
