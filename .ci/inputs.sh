@@ -7,7 +7,7 @@ list_inputs() {
   generated) files_with proto gen console sdk docs/alerts.md ;;
   lint) files_with && files '*.go' '*go.mod' '*go.sum' ;;
   lint-scripts) files_with .github && files '*.sh' ;;
-  lint-sdks) files_with sdk console examples e2e/oidc e2e/schemas ;;
+  lint-sdks) files_with sdk console examples e2e/oidc e2e/schemas cmd/malachi/iceberg/testdata ;;
   sdks) files_with sdk examples e2e/conformance docs/develop/feeds.md && broker ;;
   console) files_with sdk console e2e/oidc internal/settings/testdata && broker ;;
   chaos | chaos-long) files_with e2e/drill && broker ;;

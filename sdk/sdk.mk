@@ -3,6 +3,7 @@ TS := sdk/typescript
 TS_BIN := "$$REPO_ROOT"/$(TS)/node_modules/.bin
 PY_BIN := "$$REPO_ROOT"/.tools/sdk-python/bin
 PY_SOURCES := sdk/python examples/python
+PY_TEST_SCRIPTS := e2e/schemas cmd/malachi/iceberg/testdata
 RUFF := $(PY_BIN)/ruff --config=sdk/python/pyproject.toml
 SDK_OUT ?= bin/sdk
 # As in tools/release, a development version gets the commit's time, so that later builds upgrade it.
@@ -47,8 +48,8 @@ sdk-fmt: $(TS)/node_modules .tools/sdk-python ## Maintain: format the SDKs and t
 sdk-lint: sdk-compile .tools/sdk-python
 	cd $(TS) && npm run -s format -- --check --log-level warn && $(TS_BIN)/tsc
 	$(TS_BIN)/eslint -c $(TS)/eslint.config.js $(TS) examples/typescript
-	$(RUFF) check --no-cache $(PY_SOURCES) e2e/schemas
-	$(RUFF) format --no-cache --check $(PY_SOURCES) e2e/schemas
+	$(RUFF) check --no-cache $(PY_SOURCES) $(PY_TEST_SCRIPTS)
+	$(RUFF) format --no-cache --check $(PY_SOURCES) $(PY_TEST_SCRIPTS)
 	$(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy $(PY_SOURCES)
 
 CHAT := examples/typescript/chat

@@ -37,9 +37,7 @@ TEXTS = {
     "list": "len(v)::VARCHAR",
     "map": "cardinality(v)::VARCHAR",
     "blob": "lower(hex(v))",
-    "timestamp with time zone": (
-        "rtrim(rtrim(strftime(v::TIMESTAMP, '%Y-%m-%dT%H:%M:%S.%f'), '0'), '.') || 'Z'"
-    ),
+    "timestamp with time zone": ("rtrim(rtrim(strftime(v::TIMESTAMP, '%Y-%m-%dT%H:%M:%S.%f'), '0'), '.') || 'Z'"),
 }
 
 
@@ -47,9 +45,7 @@ def quote(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def read_column(
-    db: duckdb.DuckDBPyConnection, source: str, of: DuckDBPyType, declared: Json
-) -> Json:
+def read_column(db: duckdb.DuckDBPyConnection, source: str, of: DuckDBPyType, declared: Json) -> Json:
     """Describes the values v of a query, which also returns their places.
 
     declared is the column's type in the Iceberg schema if that is nested, and otherwise empty.
