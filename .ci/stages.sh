@@ -244,6 +244,7 @@ stage_targets() {
   need "the drills" fault_tools
   need "the Keycloak test" java_tools
   need "the soak" make .tools/minio
+  need "the seeded Kafka tests" make .tools/kafka .tools/kafka-java
   if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
   make help iceberg check keycloak-test zone-traffic long-packages
   make --dry-run sdk >/dev/null # other stages run its prerequisites
