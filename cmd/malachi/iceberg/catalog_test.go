@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -165,7 +166,12 @@ func TestBucketIsReachedAsTheCatalogSays(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	t.Setenv("AWS_REGION", "us-east-1")
-	t.Setenv("AWS_ENDPOINT_URL", store.URL+"/default")
+	// The variables would override the catalog, so a file keeps the default endpoint on this machine.
+	profiles := filepath.Join(t.TempDir(), "config")
+	check(t, os.WriteFile(profiles, []byte("[default]\nendpoint_url = "+store.URL+"/default\n"), 0o600))
+	t.Setenv("AWS_CONFIG_FILE", profiles)
+	t.Setenv("AWS_ENDPOINT_URL", "")
+	t.Setenv("AWS_ENDPOINT_URL_S3", "")
 	var d destination
 	defer d.close()
 	endpoint := strings.Replace(store.URL, "127.0.0.1", "localhost", 1) + "/" // an address implies the path style

@@ -44,6 +44,8 @@ type destination struct {
 	oauthURL, oauthScope, sigV4       string
 	// mustExist keeps a mistyped directory from being created.
 	mustExist bool
+	// allowsPlaintext is set by validate.
+	allowsPlaintext bool
 
 	mu      sync.Mutex
 	buckets map[string]*bucketurl.Bucket // by URL
@@ -78,7 +80,8 @@ func (d *destination) validate(cmd *cobra.Command) error {
 		return exit.Usage("--namespace: want a name, or several with dots between them")
 	}
 	allowed, _ := session.FlagOrEnv(cmd, "allow-plaintext", "MALACHI_ALLOW_PLAINTEXT")
-	needsTLS := os.Getenv(credentialVariable)+os.Getenv(tokenVariable) != "" && allowed != "true" && allowed != "1"
+	d.allowsPlaintext = allowed == "true" || allowed == "1"
+	needsTLS := os.Getenv(credentialVariable)+os.Getenv(tokenVariable) != "" && !d.allowsPlaintext
 	return cmp.Or(checkURL("--catalog", d.catalog, needsTLS),
 		checkURL("--oauth-url", cmp.Or(d.oauthURL, d.catalog), needsTLS))
 }
@@ -92,14 +95,23 @@ func checkURL(flag, raw string, needsTLS bool) error {
 	if u.User != nil {
 		return exit.Usage("%s: the URL has credentials, and would be logged: set %s instead", flag, credentialVariable)
 	}
-	ip, _ := netip.ParseAddr(u.Hostname()) // a name gives an address that is not loopback
-	if needsTLS && u.Scheme == "http" && !ip.IsLoopback() && u.Hostname() != "localhost" {
+	if needsTLS && isExposed(raw) {
 		return exit.Usage(
 			"%s: the catalog's secret would be sent without TLS: use https://, or --allow-plaintext",
 			flag,
 		)
 	}
 	return nil
+}
+
+// isExposed reports whether requests to a URL leave this machine without TLS.
+func isExposed(raw string) bool {
+	u, err := url.Parse(raw)
+	if err != nil || u.Scheme != "http" {
+		return false
+	}
+	ip, _ := netip.ParseAddr(u.Hostname()) // a name gives an address that is not loopback
+	return !ip.IsLoopback() && u.Hostname() != "localhost"
 }
 
 // open does not wait for the bucket or the catalog. The caller must call close.
@@ -156,7 +168,11 @@ func (d *destination) openLocation(
 	bucket, prefix, _ := strings.Cut(rest, "/")
 	address := url.URL{Scheme: scheme, Host: bucket}
 	if scheme == "s3" {
-		address.RawQuery = listS3Options(config).Encode()
+		options, err := d.chooseS3Options(config)
+		if err != nil {
+			return lake.Place{}, err
+		}
+		address.RawQuery = options.Encode()
 	}
 	p, err := d.openPlace(ctx, address.String())
 	if err == nil && prefix != "" {
@@ -170,10 +186,17 @@ func (d *destination) openLocation(
 	return p, err
 }
 
-// listS3Options turns a catalog's configuration for a table into the options of a bucket URL.
-func listS3Options(config iceberg.Properties) url.Values {
+// chooseS3Options turns a catalog's configuration for a table into the options of a bucket URL. The
+// endpoint gets the writer's own credentials, so the user's choice comes first, and a catalog
+// cannot take TLS away.
+func (d *destination) chooseS3Options(config iceberg.Properties) (url.Values, error) {
 	options := url.Values{}
-	if endpoint := config["s3.endpoint"]; endpoint != "" {
+	isChosen := os.Getenv("AWS_ENDPOINT_URL")+os.Getenv("AWS_ENDPOINT_URL_S3") != ""
+	if endpoint := config["s3.endpoint"]; endpoint != "" && !isChosen {
+		if isExposed(endpoint) && !isExposed(d.catalog) && !d.allowsPlaintext {
+			return nil, exit.Usage("the catalog's s3.endpoint has no TLS, and would get the AWS credentials: " +
+				"set AWS_ENDPOINT_URL, or pass a bucket URL in --to, or --allow-plaintext")
+		}
 		options.Set("endpoint", endpoint)
 	}
 	if region := cmp.Or(config["s3.region"], config["client.region"]); region != "" {
@@ -182,7 +205,7 @@ func listS3Options(config iceberg.Properties) url.Values {
 	if strings.EqualFold(config["s3.path-style-access"], "true") {
 		options.Set("path_style", "true")
 	}
-	return options
+	return options, nil
 }
 
 func (d *destination) openPlace(ctx context.Context, raw string) (p lake.Place, _ error) {
