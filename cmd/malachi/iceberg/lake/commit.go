@@ -15,6 +15,9 @@ import (
 func (a *Attempt) Commit(ctx context.Context) error {
 	t := a.table
 	a.State.Version, a.State.Commit = ledger.Version, a.sequence
+	if len(a.State.Erasures.Purges) > 0 {
+		a.State.Erasures = a.State.Erasures.SpareCleanRefs(t.describeLineage())
+	}
 	c, err := a.prepare(ctx)
 	if err != nil {
 		return t.fail(ctx, err)

@@ -100,12 +100,30 @@ func (p Pending) FindLastPurge() Purge {
 	return p.Purges[len(p.Purges)-1]
 }
 
-// CountPurged returns how many of the first purges have no holding snapshot left.
-func (p Pending) CountPurged(snapshots []Lineage) (n int) {
-	for n < len(p.Purges) && len(p.Purges[n].FindHolding(snapshots)) == 0 {
-		n++
+// CountPurged returns how many of the first purges have no holding snapshot left. A purge covers
+// the earlier ones, and can know more snapshots to be clean.
+func (p Pending) CountPurged(snapshots []Lineage) int {
+	n := len(p.Purges)
+	for n > 0 && len(p.Purges[n-1].FindHolding(snapshots)) > 0 {
+		n--
 	}
 	return n
+}
+
+// SpareCleanRefs returns p with the branches and tags that are known to be clean now. An expiry can
+// remove the snapshots that prove it.
+func (p Pending) SpareCleanRefs(snapshots []Lineage) Pending {
+	p.Purges = slices.Clone(p.Purges)
+	for i, purge := range p.Purges {
+		holding := purge.FindHolding(snapshots)
+		p.Purges[i].Spared = nil
+		for _, s := range snapshots {
+			if purge.Through != 0 && len(s.Refs) > 0 && !holding[s.ID] {
+				p.Purges[i].Spared = append(p.Purges[i].Spared, s.ID)
+			}
+		}
+	}
+	return p
 }
 
 // limitPurges merges two purges if there are too many. The earlier one then waits for the later
