@@ -186,7 +186,7 @@ func TestSyncContinuesThroughSplitsAndRefusesAnotherTopic(t *testing.T) {
 }
 
 // deleteWithPendingErasure leaves a table whose topic is gone, with a marker that still waits.
-func (f *fixture) deleteWithPendingErasure(t *testing.T, topicFlags ...string) {
+func (f *fixture) deleteWithPendingErasure(topicFlags ...string) {
 	f.malachi("", append([]string{"topic", "create", "people"}, topicFlags...)...)
 	f.malachi("secret", "produce", "people", "--key", "anna")
 	f.want(exit.OK, "added 1 row", "sync", "people", "--to", f.lake)
@@ -197,7 +197,7 @@ func (f *fixture) deleteWithPendingErasure(t *testing.T, topicFlags ...string) {
 
 func TestErasureOutlivesItsTopic(t *testing.T) {
 	f := newFixture(t)
-	f.deleteWithPendingErasure(t)
+	f.deleteWithPendingErasure()
 	orphan := filepath.Join(f.lake, "people", "data", "orphan.parquet")
 	check(t, os.WriteFile(orphan, nil, 0o600))
 	f.want(exit.Partly, "orphan.parquet", "sync", "people", "--to", f.lake)
@@ -207,7 +207,7 @@ func TestErasureOutlivesItsTopic(t *testing.T) {
 
 func TestErasureWithPartitionsCompletesOnceItsTopicIsDeclaredGone(t *testing.T) {
 	f := newFixture(t)
-	f.deleteWithPendingErasure(t, "--kafka-partitions", "2")
+	f.deleteWithPendingErasure("--kafka-partitions", "2")
 	f.want(exit.Partly, "--topic-is-gone", "sync", "people", "--to", f.lake)
 	f.want(exit.Partly, "--topic-is-gone", "erase", "people", "--to", f.lake)
 	f.want(exit.OK, "completed 1 erasure", "erase", "people", "--to", f.lake, "--topic-is-gone")

@@ -84,7 +84,7 @@ func TestGroupKeepsTheMarkersOfADeletedList(t *testing.T) {
 }
 
 func TestListThatS3TablesDeniesIsRestored(t *testing.T) {
-	simulate(t, func(t *testing.T, w *world) {
+	simulate(t, func(_ *testing.T, w *world) {
 		w.server, w.location = &lake.Server{}, "s3://0a1b2c--table-s3"
 		w.write("anna", "bob")
 		w.erase("anna")
