@@ -154,7 +154,11 @@ func TestErasuresSurviveSparkBetweenAllSteps(t *testing.T) {
 	spark.run("ALTER TABLE lake.people DROP TAG audit")
 	f.syncOnce("people") // expires the tag's snapshot, but deletes no file
 	spark.maintain(directory)
+	spark.run("CALL lake.system.compute_table_stats(table => 'people', columns => array('_key'))")
 	f.want(exit.OK, "completed 2 erasures", "sync", "people", "--to", f.lake)
+	if left, err := filepath.Glob(filepath.Join(directory, "metadata", "*.stats")); err != nil || len(left) > 0 {
+		t.Errorf("got the statistics %v and %v, want none", left, err)
+	}
 
 	f.wantErased("people", "anna", "carl")
 	const want = `[{"_key":"bob","_value":"secret of bob"} {"_key":"anna","_value":"new"}]`

@@ -150,7 +150,7 @@ func (o *syncOptions) reportEnd(ctx context.Context, t writer.Totals, err error,
 	case ctx.Err() != nil:
 		return fmt.Errorf("%w: %w; run the command again to resume", exit.ErrPartly, exit.ErrInterrupted)
 	case err == nil && t.Gaps > 0:
-		return fmt.Errorf("records are missing: skipped %s, listed in the table property %s: %w",
+		return fmt.Errorf("records or erasures are missing: skipped %s, listed in the table property %s: %w",
 			terminal.Count(t.Gaps, "gap"), ledger.Property, exit.ErrCheck)
 	case err == nil && t.HasUncheckedGap:
 		return fmt.Errorf("an earlier gap may have hidden an erasure, and is not accepted yet: %w", exit.ErrCheck)

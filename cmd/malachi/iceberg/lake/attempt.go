@@ -35,6 +35,8 @@ type Attempt struct {
 
 	// expiredRefs are removed, as are the branches and tags of expired snapshots.
 	expiredRefs []string
+	// updates are further changes of the metadata.
+	updates []table.Update
 }
 
 // Begin starts an attempt.

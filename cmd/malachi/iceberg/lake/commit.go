@@ -55,6 +55,7 @@ func (a *Attempt) prepare(ctx context.Context) (c change, _ error) {
 		table.NewAddSnapshotUpdate(snapshot),
 		a.moveMainBranch(snapshot.SnapshotID),
 		table.NewSetPropertiesUpdate(iceberg.Properties{ledger.Property: state}))
+	c.updates = append(c.updates, a.updates...)
 	a.addExpiry(&c)
 	return c, nil
 }

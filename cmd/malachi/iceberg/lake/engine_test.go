@@ -86,6 +86,25 @@ func (w *world) tag(name string) {
 	w.update(table.NewSetSnapshotRefUpdate(name, w.engine().CurrentSnapshot().SnapshotID, table.TagRef, 0, 0, 0))
 }
 
+const statisticsFile = "s3://lake/orders/metadata/table.stats"
+
+// setStatistics gives the current snapshot a statistics file.
+func (w *world) setStatistics(content string) {
+	w.writeObject(strings.TrimPrefix(statisticsFile, "s3://lake/"), content)
+	w.update(table.NewSetStatisticsUpdate(table.StatisticsFile{
+		SnapshotID: w.engine().CurrentSnapshot().SnapshotID, StatisticsPath: statisticsFile,
+		BlobMetadata: []table.BlobMetadata{},
+	}))
+}
+
+func (w *world) insertRows(rows string) {
+	w.t.Helper()
+	batch := w.parseBatch(w.engine().Schema().Fields(), rows)
+	reader, err := array.NewRecordReader(batch.Schema(), []arrow.RecordBatch{batch})
+	check(w.t, err)
+	w.change(func(tx *table.Transaction) error { return tx.Append(w.t.Context(), reader, nil) })
+}
+
 func (w *world) deleteRows(key string) {
 	w.t.Helper()
 	w.change(func(tx *table.Transaction) error {

@@ -46,6 +46,9 @@ func (t *Table) Erase(ctx context.Context, deadline time.Time, settled int64) (P
 }
 
 func (t *Table) erase(ctx context.Context, deadline time.Time, settled int64, progress *Progress) error {
+	if err := t.checkWitnesses(ctx); err != nil {
+		return err
+	}
 	list, missing, err := t.readErasures(ctx)
 	if err != nil {
 		return err
@@ -67,12 +70,25 @@ func (t *Table) erase(ctx context.Context, deadline time.Time, settled int64, pr
 	progress.AwaitsRead = missing > 0 || (p.set.RemovesLaterRows() && p.total > settled)
 	// Erasures that await a read stay in the list, but their snapshots need not wait.
 	if !progress.AwaitsRead {
-		if err := t.recordPurge(ctx, purge, list[len(p.erasures):], p.began); err != nil {
+		if err := p.recordPurge(ctx, purge, list[len(p.erasures):]); err != nil {
 			return err
 		}
 		t.pass = nil
 	}
 	return t.purge(ctx, purge, progress)
+}
+
+// checkWitnesses turns the purges into a gap if a rollback has brought their rows back. The later
+// commits of the call fail if anyone changes the main branch after this check.
+func (t *Table) checkWitnesses(ctx context.Context) error {
+	returned, err := t.findWitnesses(ctx, t.State.Erasures.Witnesses)
+	if err != nil || len(returned) == 0 {
+		return err
+	}
+	a := t.Begin()
+	a.operation = table.OpReplace
+	a.State.AbandonPurges()
+	return a.Commit(ctx)
 }
 
 // continuePass returns the pass for the start of a list. A pass keeps to the erasures that it began
@@ -91,19 +107,23 @@ func (t *Table) continuePass(list []ledger.Erasure, missing int64) *pass {
 	set, _ := ledger.NewErasureSet(list) // readErasures has checked them
 	t.pass = &pass{
 		table: t, id: t.current.TableUUID(), erasures: list, set: set, missing: missing,
-		total: t.State.Erasures.Total(), began: t.findPosition(), holds: map[string]bool{},
+		total: t.State.Erasures.Total(), began: t.findPosition(),
+		holds: map[string]bool{}, erasedRow: map[string]int64{},
 	}
 	return t.pass
 }
 
 // recordPurge drops the digests of a pass, which leaves the rest of the list. Its commit fails if
 // anyone has changed the main branch since it was examined.
-func (t *Table) recordPurge(
-	ctx context.Context, purge ledger.Purge, rest []ledger.Erasure, next ledger.Position,
-) error {
-	a := t.Begin()
+func (p *pass) recordPurge(ctx context.Context, purge ledger.Purge, rest []ledger.Erasure) error {
+	witnesses, err := p.chooseWitnesses(ctx)
+	if err != nil {
+		return err
+	}
+	a := p.table.Begin()
 	a.operation = table.OpReplace
-	a.State.Erasures.BeginPurge(purge, rest, next)
+	a.State.Erasures.BeginPurge(purge, rest, p.began)
+	a.State.Erasures.UpdateWitnesses(witnesses, p.table.describeLineage())
 	if err := a.storeErasures(ctx, rest); err != nil {
 		return err
 	}

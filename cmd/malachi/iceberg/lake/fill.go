@@ -109,10 +109,8 @@ func (t *Table) rewrite(ctx context.Context, deadline time.Time) error {
 
 // hasOnlyLaterRows reports whether a file's rows were all made for the present columns.
 func (f *filler) hasOnlyLaterRows(file iceberg.DataFile) bool {
-	sequence, _ := f.schema.FindFieldByName(rows.SequenceColumn)
-	lowest, err := iceberg.LiteralFromBytes(sequence.Type, file.LowerBoundValues()[sequence.ID])
-	bound, hasBound := lowest.(iceberg.Int64Literal)
-	return err == nil && hasBound && int64(bound) >= f.State.RewriteBefore
+	lowest, _ := f.table.readSequenceBounds(file)
+	return lowest >= f.State.RewriteBefore
 }
 
 // finish drops the retired columns, names the pending ones, and commits.

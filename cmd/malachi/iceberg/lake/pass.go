@@ -28,7 +28,9 @@ type pass struct {
 	total int64
 	began ledger.Position
 	// holds says of each file that was examined whether it can have data of an erased row.
-	holds       map[string]bool
+	holds map[string]bool
+	// erasedRow has the `_sequence` of one erased row, for each data file and manifest with any.
+	erasedRow   map[string]int64
 	isSuspended bool
 
 	// A call ends after its deadline, once it has made some progress.
@@ -61,9 +63,12 @@ func (p *pass) hasErasedRows(ctx context.Context, f iceberg.DataFile) (bool, err
 		if err != nil {
 			return false, err
 		}
-		holds := len(p.findErased(batch)) > 0
+		erased := p.findErased(batch)
+		if len(erased) > 0 {
+			p.erasedRow[f.FilePath()] = findColumn(batch, rows.SequenceColumn).(*array.Int64).Value(int(erased[0]))
+		}
 		batch.Release()
-		if holds {
+		if len(erased) > 0 {
 			return true, nil
 		}
 	}
@@ -72,7 +77,7 @@ func (p *pass) hasErasedRows(ctx context.Context, f iceberg.DataFile) (bool, err
 
 // findErased returns the ascending indexes of the erased rows.
 func (p *pass) findErased(batch arrow.RecordBatch) (indexes []int64) {
-	column := func(name string) arrow.Array { return batch.Column(batch.Schema().FieldIndices(name)[0]) }
+	column := func(name string) arrow.Array { return findColumn(batch, name) }
 	texts, binaries := column(rows.KeyColumn).(*array.String), column(rows.KeyBytesColumn).(*array.Binary)
 	sequences, partitions := column(rows.SequenceColumn).(*array.Int64), column(rows.PartitionColumn).(*array.Int64)
 	times := column(rows.AppendTimeColumn).(*array.Timestamp)
@@ -223,13 +228,13 @@ func dropRows(batch arrow.RecordBatch, ascending []int64) (arrow.RecordBatch, er
 }
 
 // planPurge examines the snapshots, unless it runs out of time. The current snapshot can be among
-// the holding ones, but only for its statistics and deleted entries, which no commit inherits.
+// the holding ones, but only for its deleted entries, which no commit inherits.
 func (p *pass) planPurge(ctx context.Context) (purge ledger.Purge, isKnown bool, _ error) {
 	t := p.table
 	if len(p.erasures) == 0 {
 		return t.State.Erasures.FindLastPurge(), true, nil
 	}
-	lineage, hasStatistics := t.describeLineage(), t.listSnapshotsWithStatistics()
+	lineage := t.describeLineage()
 	holding := t.State.Erasures.FindLastPurge().FindHolding(lineage)
 	others := slices.DeleteFunc(slices.Clone(t.current.Snapshots()), func(s table.Snapshot) bool {
 		return holding[s.SnapshotID]
@@ -244,13 +249,29 @@ func (p *pass) planPurge(ctx context.Context) (purge ledger.Purge, isKnown bool,
 	}
 	holds := func(m iceberg.ManifestFile) bool { return p.holds[m.FilePath()] }
 	for _, s := range others {
-		if hasStatistics[s.SnapshotID] || slices.ContainsFunc(t.index.manifests[s.SnapshotID], holds) {
+		if slices.ContainsFunc(t.index.manifests[s.SnapshotID], holds) {
 			holding[s.SnapshotID] = true
 		}
 	}
 	purge = ledger.NewPurge(lineage, holding)
 	purge.Count, purge.AwaitsCatalog = int64(len(p.erasures)), t.isMaintainedByCatalog()
 	return purge, true, nil
+}
+
+// chooseWitnesses follows planPurge.
+func (p *pass) chooseWitnesses(ctx context.Context) ([]ledger.Witness, error) {
+	t, erased := p.table, map[int64][]int64{}
+	for _, s := range t.current.Snapshots() {
+		for _, m := range t.index.manifests[s.SnapshotID] {
+			if row, hasRow := p.erasedRow[m.FilePath()]; hasRow {
+				erased[s.SequenceNumber] = append(erased[s.SequenceNumber], row)
+			}
+		}
+	}
+	chosen := ledger.ChooseWitnesses(erased)
+	// A row proves nothing if it has stayed, because another engine has changed its key.
+	hasStayed, err := t.findWitnesses(ctx, chosen)
+	return slices.DeleteFunc(chosen, func(w ledger.Witness) bool { return hasStayed[w.Row] }), err
 }
 
 // examineManifest notes whether a manifest, or a file in it, can have data of an erased row, unless
@@ -269,15 +290,20 @@ func (p *pass) examineManifest(ctx context.Context, m iceberg.ManifestFile) (isK
 		_, isExamined := p.holds[f.FilePath()]
 		switch {
 		case entry.Status() == iceberg.EntryStatusDELETED:
-			holds = t.entryHasData(f)
+			holds = holds || t.entryHasData(f)
+			continue
 		case !isExamined && p.isOutOfTime():
 			return false, nil
-		default:
-			if holds, err = p.examine(ctx, f); err != nil {
-				return false, err
-			}
 		}
-		if holds {
+		fileHolds, err := p.examine(ctx, f)
+		if err != nil {
+			return false, err
+		}
+		if row, hasRow := p.erasedRow[f.FilePath()]; hasRow {
+			p.erasedRow[m.FilePath()] = row
+		}
+		if fileHolds {
+			holds = true
 			break
 		}
 	}

@@ -37,6 +37,9 @@ func (t *Table) purge(ctx context.Context, last ledger.Purge, progress *Progress
 // completePurges ends the first n purges, unless a file is left. Its commit fails if anyone has
 // changed the main branch since the snapshots were examined.
 func (t *Table) completePurges(ctx context.Context, n int, progress *Progress) error {
+	if err := t.removeStatistics(ctx); err != nil {
+		return err
+	}
 	if t.isMaintainedByCatalog() {
 		progress.Note = "the catalog deletes the replaced files, after the time that its settings give"
 	} else {
@@ -79,7 +82,7 @@ func (t *Table) removeSnapshots(ctx context.Context, purge ledger.Purge) error {
 
 func (t *Table) describeObstacle(purge ledger.Purge, snapshots []ledger.Lineage) string {
 	if _, blocking := purge.Plan(snapshots); len(blocking) > 0 {
-		return fmt.Sprintf("the rows or their statistics can be kept by the %s: drop it",
+		return fmt.Sprintf("the rows or copies of their keys can be kept by the %s: drop it",
 			strings.Join(blocking, " and the "))
 	}
 	return "older snapshots hold the rows until the catalog expires them"

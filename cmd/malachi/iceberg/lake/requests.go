@@ -43,15 +43,23 @@ func (t *Table) LacksErasures(ctx context.Context) (bool, error) {
 	return missing > 0, t.fail(ctx, err)
 }
 
-// RestoreErasures makes the attempt replace an incomplete list. markers are the erasures that the
-// topic has between the state's origin and its cursor. Any other missing erasure becomes a gap.
-func (a *Attempt) RestoreErasures(ctx context.Context, markers []ledger.Erasure) error {
+// RestoreErasures makes the attempt replace an incomplete list. replay has what the topic has
+// between the state's origin and its cursor. Any other missing erasure becomes a gap.
+func (a *Attempt) RestoreErasures(ctx context.Context, replay *ledger.Replay) error {
+	return a.table.fail(ctx, a.restoreErasures(ctx, replay))
+}
+
+func (a *Attempt) restoreErasures(ctx context.Context, replay *ledger.Replay) error {
 	kept, _, err := a.table.readErasures(ctx)
-	if err == nil {
-		a.operation = table.OpReplace
-		err = a.storeErasures(ctx, a.State.RestoreErasures(kept, markers))
+	if err != nil {
+		return err
 	}
-	return a.table.fail(ctx, err)
+	sequences, err := a.table.findSequences(ctx, replay.ListSuccessors(), valueOf(a.State.Erasures.Origin).Rows)
+	if err != nil {
+		return err
+	}
+	a.operation = table.OpReplace
+	return a.storeErasures(ctx, a.State.RestoreErasures(kept, replay.PlaceMarkers(sequences, a.State.Rows)))
 }
 
 // readErasures returns the list, and how many erasures are missing from it. A damaged file counts

@@ -68,6 +68,30 @@ func TestErasureSurvivesMaintenanceAfterEachCommit(t *testing.T) {
 	}
 }
 
+func TestRestoredMarkerDependsOnNoClock(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	for _, skew := range []time.Duration{-time.Hour, 0, time.Hour} {
+		simulate(t, func(_ *testing.T, w *world) {
+			w.write("anna", "bob")
+			w.erase("anna")
+			w.write("anna")
+			w.erase("anna")
+			w.erase("bob")
+			w.write("anna", "anna")
+			for i := range w.records {
+				if r := &w.records[i]; r.EraseMarker {
+					r.AppendTime = r.AppendTime.Add(skew)
+				}
+			}
+			w.syncOneCommit()
+			w.removeOrphans()
+			check(w.t, w.sync())
+			w.wantErasures(3, 0)
+			w.wantRows("<value 6>; <value 7>", "_value")
+		})
+	}
+}
+
 func TestGroupKeepsTheMarkersOfADeletedList(t *testing.T) {
 	inv.Covers(t, "INV-I2")
 	simulate(t, func(_ *testing.T, w *world) {
@@ -229,9 +253,62 @@ func TestErasureThatATagBlocksNeedsNoFile(t *testing.T) {
 	})
 }
 
+// blockErasure erases "anna", whose rows the tag "audit" keeps.
+func (w *world) blockErasure() {
+	w.t.Helper()
+	w.tag("audit")
+	w.erase("anna")
+	w.wantObstacle(`tag "audit"`)
+}
+
+func TestRollbackWhoseHistoryHasExpiredCompletesNoErasure(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("bob", "anna")
+		check(t, w.sync())
+		tagged := w.engine().CurrentSnapshot().SnapshotID
+		w.blockErasure()
+		w.update(table.NewSetSnapshotRefUpdate(table.MainBranch, tagged, table.BranchRef, 0, 0, 0),
+			table.NewRemoveSnapshotRefUpdate("audit"))
+		w.maintainAsEngine()
+		check(t, w.sync())
+		w.wantErasures(0, 1)
+		check(t, w.eraseByHand(requestKey("anna")))
+		w.wantGone("anna")
+	})
+}
+
+func TestRowWhoseKeyAnEngineHasChangedShowsNoRollback(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		check(t, w.sync())
+		w.tag("audit")
+		w.deleteRows("anna")
+		w.insertRows(`[{"_key":"someone","_sequence":0,"_append_time":"2000-01-01T00:00:00Z"}]`)
+		w.erase("anna")
+		w.wantObstacle(`tag "audit"`)
+		w.update(table.NewRemoveSnapshotRefUpdate("audit"))
+		check(t, w.sync())
+		w.wantErasures(1, 0)
+	})
+}
+
+func TestStatisticsThatAreExtendedDuringAnErasureAreRemoved(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		check(t, w.sync())
+		w.blockErasure()
+		w.setStatistics("anna")
+		w.update(table.NewRemoveSnapshotRefUpdate("audit"))
+		check(t, w.sync())
+		w.wantErasures(1, 0)
+		w.wantGone("anna")
+	})
+}
+
 func TestErasureRemovesWhatOtherEnginesHaveCopied(t *testing.T) {
 	inv.Covers(t, "INV-I2")
-	const statistics = "s3://lake/orders/metadata/table.stats"
 	// The rows are gone before the erasure, so that only the copy can make it act.
 	dropRows := func(w *world) {
 		w.deleteRows("anna")
@@ -246,17 +323,13 @@ func TestErasureRemovesWhatOtherEnginesHaveCopied(t *testing.T) {
 		},
 		"statistics": func(w *world) {
 			dropRows(w)
-			w.writeObject("orders/metadata/table.stats", "anna")
-			w.update(table.NewSetStatisticsUpdate(table.StatisticsFile{
-				SnapshotID: w.engine().CurrentSnapshot().SnapshotID, StatisticsPath: statistics,
-				BlobMetadata: []table.BlobMetadata{},
-			}))
+			w.setStatistics("anna")
 		},
 		"partition statistics": func(w *world) {
 			dropRows(w)
 			w.writeObject("orders/metadata/table.stats", "anna")
 			w.update(table.NewSetPartitionStatisticsUpdate(table.PartitionStatisticsFile{
-				SnapshotID: w.engine().CurrentSnapshot().SnapshotID, StatisticsPath: statistics,
+				SnapshotID: w.engine().CurrentSnapshot().SnapshotID, StatisticsPath: statisticsFile,
 			}))
 		},
 		"equality deletes": func(w *world) {

@@ -16,9 +16,9 @@ import (
 )
 
 // garbageName is the file in which an attempt lists what other engines have written for the
-// snapshots that it expires. After a crash, nothing else would show that those were the table's. An
-// orphan cleanup that deletes the list also deletes these older files. If any with data is left,
-// findLeftover names it.
+// snapshots that it expires, or the statistics that it removes. After a crash, nothing else would
+// show that those were the table's. An orphan cleanup that deletes the list also deletes these
+// older files. If any with data is left, findLeftover names it.
 const garbageName = "garbage.json"
 
 // expire makes the attempt remove some snapshots. The next sweep deletes their files.

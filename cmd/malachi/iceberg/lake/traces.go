@@ -14,6 +14,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/iceberg-go"
+	"github.com/apache/iceberg-go/table"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -68,18 +69,36 @@ func (t *Table) deleteFileHasData(ctx context.Context, f iceberg.DataFile) (bool
 	return reader.MetaData().Schema.NumColumns() > iceberg.PositionalDeleteSchema.NumFields(), reader.Close()
 }
 
-// listSnapshotsWithStatistics returns the IDs of the snapshots with statistics that can describe an
-// erased row. An engine can add to earlier statistics, so they can have rows that the snapshot
-// lacks.
-func (t *Table) listSnapshotsWithStatistics() map[int64]bool {
-	ids := map[int64]bool{}
+// removeStatistics removes all statistics from the table, and deletes their files. An engine can
+// add to earlier statistics, so even those of a snapshot without the erased rows can describe them.
+func (t *Table) removeStatistics(ctx context.Context) error {
+	a := t.Begin()
+	a.operation = table.OpReplace
+	var locations []string
 	for f := range t.current.Statistics() {
-		ids[f.SnapshotID] = true
+		a.updates = append(a.updates, table.NewRemoveStatisticsUpdate(f.SnapshotID))
+		locations = append(locations, f.StatisticsPath)
 	}
 	for f := range t.current.PartitionStatistics() {
-		ids[f.SnapshotID] = true
+		a.updates = append(a.updates, table.NewRemovePartitionStatisticsUpdate(f.SnapshotID))
+		locations = append(locations, f.StatisticsPath)
 	}
-	return ids
+	if len(locations) == 0 {
+		return nil
+	}
+	var keys []string
+	for _, location := range locations {
+		if key, isInside := t.current.place.findKey(location); isInside {
+			keys = append(keys, key)
+		}
+	}
+	if _, err := a.writeJSON(ctx, garbageName, keys); err != nil {
+		return err
+	}
+	if err := a.Commit(ctx); err != nil || t.isMaintainedByCatalog() {
+		return err
+	}
+	return t.sweep(ctx)
 }
 
 // orphanHasData reports whether someone else's file, which no snapshot lists, can have a key or a

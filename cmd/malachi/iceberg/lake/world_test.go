@@ -318,13 +318,8 @@ func (w *world) readRows(columns ...string) (lines []string, _ error) {
 				cells = append(cells, batch.Column(column(name)).ValueStr(i))
 			}
 			sequence := batch.Column(column("_sequence")).(*array.Int64).Value(i)
-			bySequence[sequence], order = append(
-				bySequence[sequence],
-				strings.Join(cells, " "),
-			), append(
-				order,
-				sequence,
-			)
+			bySequence[sequence] = append(bySequence[sequence], strings.Join(cells, " "))
+			order = append(order, sequence)
 		}
 	}
 	slices.Sort(order)

@@ -13,9 +13,6 @@ type Erasure struct {
 	MatchesText bool `json:"matches_text,omitempty"`
 	// Before is the `_sequence` of the first row that followed the request.
 	Before int64 `json:"before"`
-	// IsRestored means that the marker was read a second time. Ranges are read in no fixed order,
-	// so Before is then only a lower limit.
-	IsRestored bool `json:"restored,omitempty"`
 	// Marker is the ID of the erase marker. It is empty for a request by hand, and in version 1.
 	Marker string `json:"marker,omitempty"`
 	// Partition is the marker's Kafka partition, or nil.
@@ -29,7 +26,7 @@ type Erasure struct {
 // Equal reports whether two erasures are the same request, and remove the same rows.
 func (e Erasure) Equal(other Erasure) bool {
 	return bytes.Equal(e.Digest, other.Digest) && e.MatchesText == other.MatchesText && e.Before == other.Before &&
-		e.IsRestored == other.IsRestored && e.Marker == other.Marker && e.Requested.Equal(other.Requested)
+		e.Marker == other.Marker && e.Requested.Equal(other.Requested)
 }
 
 // DigestOf returns the value of Erasure.Digest for a key.
@@ -105,11 +102,17 @@ func (s *ErasureSet) IsUnmatched(key []byte) bool {
 
 // follows reports whether the erasure came after a row. A key can be written again afterwards.
 func (e Erasure) follows(r *Row) bool {
-	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
-	if e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition {
-		return r.Sequence < e.Before || (e.IsRestored && !r.AppendTime.After(at))
+	if e.isOrderedWith(r.Partition) {
+		return r.Sequence < e.Before
 	}
 	// Partitions have no mutual order, so a new record can be read before the marker of another
 	// partition, and an old one after it. Only the time tells them apart.
-	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && (r.Sequence < e.Before || e.IsRestored))
+	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
+	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && r.Sequence < e.Before)
+}
+
+// isOrderedWith reports whether the topic orders the erasure and its key's records in a partition,
+// which is -1 for none.
+func (e Erasure) isOrderedWith(partition int64) bool {
+	return e.Partition == nil || partition < 0 || partition == *e.Partition
 }

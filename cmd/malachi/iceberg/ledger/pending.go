@@ -38,6 +38,8 @@ type Pending struct {
 	Origin *Position `json:"origin,omitempty"`
 	// Purges are in the order of their requests.
 	Purges []Purge `json:"purges,omitempty"`
+	// Witnesses are rows of the snapshots for which Purges wait.
+	Witnesses []Witness `json:"witnesses,omitempty"`
 }
 
 // Position has the values of State.Cursor and State.Rows after some commit.
@@ -91,6 +93,9 @@ func (p *Pending) Complete(n int) (completed int64) {
 		completed += purge.Count
 	}
 	p.Done, p.Count, p.Purges = p.Done+completed, p.Count-completed, p.Purges[n:]
+	if len(p.Purges) == 0 {
+		p.Witnesses = nil
+	}
 	return completed
 }
 
@@ -104,19 +109,23 @@ func (s *State) RestoreErasures(kept, markers []Erasure) (list []Erasure) {
 	}
 	for _, e := range markers {
 		if !isKept[e.Marker] {
-			e.Before, e.IsRestored, e.Requested = p.Origin.Rows, true, p.Since
+			e.Requested = p.Since
 			list = append(list, e)
 		}
 	}
 	list = append(list, kept...)
-	lost := p.CountListed() - int64(len(list))
-	p.Count -= lost
-	if lost > 0 {
-		p.Lost += lost
-		s.AddGap(Gap{Kind: LostErasures, Offsets: lost, Time: p.Since})
-	}
+	s.loseErasures(p.CountListed()-int64(len(list)), p.Since)
 	p.describeList(list)
 	return list
+}
+
+// loseErasures turns some pending erasures into a gap. since is the time of their first request.
+func (s *State) loseErasures(count int64, since time.Time) {
+	s.Erasures.Count -= count
+	if count > 0 {
+		s.Erasures.Lost += count
+		s.AddGap(Gap{Kind: LostErasures, Offsets: count, Time: since})
+	}
 }
 
 // describeList follows the removal of erasures from the list.

@@ -67,3 +67,29 @@ func TestPurgeLeavesTheOriginOfLaterMarkers(t *testing.T) {
 		t.Errorf("after the second pass: %+v", p)
 	}
 }
+
+func TestEachSnapshotHasAWitnessUntilItExpires(t *testing.T) {
+	var p Pending
+	chosen := ChooseWitnesses(map[int64][]int64{1: {5}, 2: {9, 5}, 3: {5, 9}, 4: {9}})
+	if want := []Witness{{5, 1, 3}, {9, 4, 4}}; !slices.Equal(chosen, want) {
+		t.Fatalf("got %v, want %v", chosen, want)
+	}
+	p.UpdateWitnesses(chosen, []Lineage{{Sequence: 2}, {Sequence: 5}})
+	if !slices.Equal(p.Witnesses, chosen[:1]) {
+		t.Errorf("after an expiry: got %v, want %v", p.Witnesses, chosen[:1])
+	}
+}
+
+func TestReplayedMarkerPrecedesTheNextRecordOfItsPartition(t *testing.T) {
+	var r Replay
+	key := []byte("anna")
+	r.AddRecord("earlier", key, new(int64(1)))
+	r.AddMarker(Erasure{Digest: DigestOf(key), Partition: new(int64(1))})
+	r.AddRecord("elsewhere", key, new(int64(2)))
+	r.AddRecord("deleted", key, new(int64(1)))
+	r.AddRecord("next", key, new(int64(1)))
+	markers := r.PlaceMarkers(map[string]int64{"elsewhere": 3, "earlier": 4, "next": 7}, 10)
+	if len(markers) != 1 || markers[0].Before != 7 {
+		t.Errorf("got %+v, want one marker before the row 7", markers)
+	}
+}

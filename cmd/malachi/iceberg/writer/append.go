@@ -139,11 +139,17 @@ func (r *reading) addMarker(marker *client.Record) {
 
 // describeMarker returns the part of an erasure that the marker itself has.
 func describeMarker(marker *client.Record) ledger.Erasure {
-	e := ledger.Erasure{Digest: ledger.DigestOf(marker.Key), Marker: marker.ID, AppendTime: marker.AppendTime.UTC()}
-	if marker.Partition != nil {
-		e.Partition = new(int64(*marker.Partition))
+	return ledger.Erasure{
+		Digest: ledger.DigestOf(marker.Key), Marker: marker.ID, Partition: findPartition(marker),
+		AppendTime: marker.AppendTime.UTC(),
 	}
-	return e
+}
+
+func findPartition(record *client.Record) *int64 {
+	if record.Partition == nil {
+		return nil
+	}
+	return new(int64(*record.Partition))
 }
 
 func (r *reading) addGap(g client.Gap) {
@@ -163,8 +169,8 @@ func describeGap(g ledger.Gap) string {
 	case "damaged":
 		return "a damaged batch was skipped"
 	case ledger.LostErasures:
-		return fmt.Sprintf("the table has lost %s, requested since %s, because another program deleted their list",
-			terminal.Count(g.Offsets, "pending erasure"), g.Time.Format(time.RFC3339))
+		return fmt.Sprintf("the table has lost %s, requested since %s, because %s",
+			terminal.Count(g.Offsets, "pending erasure"), g.Time.Format(time.RFC3339), lossCauses)
 	}
 	return terminal.GapText(client.Gap{Lost: g.Kind == "lost", Range: g.Range, Offsets: g.Offsets})
 }

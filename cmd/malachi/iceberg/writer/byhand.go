@@ -103,7 +103,7 @@ func (j *handJob) abandonLostErasures(ctx context.Context) error {
 		return err
 	}
 	a := t.Begin()
-	if err := a.RestoreErasures(ctx, nil); err != nil {
+	if err := a.RestoreErasures(ctx, &ledger.Replay{}); err != nil {
 		return err
 	}
 	return a.Commit(ctx)
@@ -122,8 +122,8 @@ func (j *handJob) checkLosses() error {
 	if lost == 0 {
 		return nil
 	}
-	return fmt.Errorf("the table has lost %s, because another program deleted their list: repeat the recent "+
-		"erasures, and then pass --accept-gaps: %w", terminal.Count(lost, "pending erasure"), exit.ErrCheck)
+	return fmt.Errorf("the table has lost %s, because %s: repeat the recent erasures, and then pass "+
+		"--accept-gaps: %w", terminal.Count(lost, "pending erasure"), lossCauses, exit.ErrCheck)
 }
 
 func (j *handJob) report(progress lake.Progress) {

@@ -16,6 +16,9 @@ import (
 // obstacleDelay is the pause before an erasure that cannot complete is examined again.
 const obstacleDelay = 10 * time.Minute
 
+// lossCauses says how a table can lose pending erasures.
+const lossCauses = "another program deleted their list or rolled the table back"
+
 // GroupPrefix starts the name of the consumer group that holds a table's position.
 const GroupPrefix = "iceberg-"
 
@@ -113,41 +116,43 @@ func (w *Writer) restoreErasures(ctx context.Context, e *entry) error {
 	if isLacking, err := t.LacksErasures(ctx); err != nil || !isLacking {
 		return err
 	}
-	var markers []ledger.Erasure
+	var replay ledger.Replay
 	if origin != nil {
-		var err error
-		if markers, err = w.readMarkers(ctx, e.topic, origin.Cursor, t.State.Cursor); err != nil {
+		if err := w.readAgain(ctx, e.topic, origin.Cursor, t.State.Cursor, &replay); err != nil {
 			return fmt.Errorf("read the pending erase markers again: %w", err)
 		}
 	}
 	a := t.Begin()
 	a.State.Run = w.run // which reports the gap, if there is one
-	if err := a.RestoreErasures(ctx, markers); err != nil {
+	if err := a.RestoreErasures(ctx, &replay); err != nil {
 		return err
 	}
 	return a.Commit(ctx)
 }
 
-// readMarkers returns the erasures that a topic has between two cursors. It ignores gaps and
-// damaged batches, because the table's count shows whether they have hidden a marker.
-func (w *Writer) readMarkers(ctx context.Context, topic, from, until string) (markers []ledger.Erasure, _ error) {
+// readAgain passes a topic's records between two cursors to a replay. It ignores gaps and damaged
+// batches, because the table's count shows whether they have hidden a marker.
+func (w *Writer) readAgain(ctx context.Context, topic, from, until string, replay *ledger.Replay) error {
 	cfg := client.ConsumeConfig{Until: client.Cursor(until), IDs: true, MaxBytes: pageBytes, OnGap: func(client.Gap) {}}
 	if from != "" {
 		cfg.From = client.Cursor(from)
 	}
 	consumer, err := w.deps.Source.Consume(topic, cfg)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	for record, err := range consumer.Records(ctx) {
-		if _, isDamaged := errors.AsType[*client.BatchError](err); err != nil && !isDamaged {
-			return nil, err
-		}
-		if record.EraseMarker {
-			markers = append(markers, describeMarker(&record))
+		switch _, isDamaged := errors.AsType[*client.BatchError](err); {
+		case isDamaged:
+		case err != nil:
+			return err
+		case record.EraseMarker:
+			replay.AddMarker(describeMarker(&record))
+		default:
+			replay.AddRecord(record.ID, record.Key, findPartition(&record))
 		}
 	}
-	return markers, nil
+	return nil
 }
 
 // describeAwaitedRead returns the obstacle of erasures that await a read which cannot be made now.
