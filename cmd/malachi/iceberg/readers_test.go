@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/big"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -101,19 +100,6 @@ func flatten(path string, value any) (lines []string) {
 	return lines
 }
 
-func (f *fixture) spark(statements ...string) []map[string]any {
-	args := []string{"-XX:TieredStopAtLevel=1", "-cp", findTool(f.t, "iceberg-spark") + "/*"}
-	args = append(args, "--sun-misc-unsafe-memory-access=allow") // Arrow needs Netty's unsafe buffers
-	for _, name := range []string{"sun.nio.ch", "sun.util.calendar", "java.nio", "java.lang.invoke", "java.util"} {
-		args = append(args, "--add-opens=java.base/"+name+"=ALL-UNNAMED")
-	}
-	source, err := filepath.Abs("testdata/Sql.java")
-	check(f.t, err)
-	cmd := exec.CommandContext(f.t.Context(), "java", slices.Concat(args, []string{source, f.lake}, statements)...)
-	cmd.Dir = f.t.TempDir()
-	return parseRows(f.t, cmd)
-}
-
 func TestEnginesReadWhatConsumeDoes(t *testing.T) {
 	findTool(t, "iceberg-spark")
 	f := newFixture(t)
@@ -141,9 +127,14 @@ func TestEnginesReadWhatConsumeDoes(t *testing.T) {
 		f.malachi("secret of "+key, "produce", "people", "--key", key)
 		f.want(exit.OK, "added 1 row", "sync", "people", "--to", f.lake)
 	}
-	got["spark"] = f.spark(append(statements,
-		"CALL lake.system.rewrite_data_files(table => 'people', options => map('rewrite-all', 'true'))",
-		"CALL lake.system.rewrite_manifests('people')")...)
+	spark := f.startSpark()
+	for _, statement := range statements {
+		for _, row := range spark.run(statement) {
+			got["spark"] = append(got["spark"], parseJSON(t, row))
+		}
+	}
+	spark.run("CALL lake.system.rewrite_data_files(table => 'people', options => map('rewrite-all', 'true'))")
+	spark.run("CALL lake.system.rewrite_manifests('people')")
 	for engine, rows := range got {
 		for i := range want {
 			if i >= len(rows) || !slices.Equal(flatten("", rows[i]), want[i]) {
