@@ -33,6 +33,31 @@ func (n *node) Flatten(payload, decoded []byte) ([]byte, error) {
 	return d.out, err
 }
 
+// WrapBranches turns a union of records and other types into a union of only records, with the same
+// payloads. Each other type becomes a record of that name, with the one field shape.ValueField. Any
+// other schema is returned as it is.
+func WrapBranches(s schema.Schema) schema.Schema {
+	n, isAvro := s.(*node)
+	if !isAvro || n.records == 0 || n.isOneColumn {
+		return s
+	}
+	wrapped := &node{kind: kindUnion, name: n.name, needsFlattening: true}
+	for _, branch := range n.branches {
+		if branch.kind != kindRecord && branch.kind != kindNull {
+			value := field{node: branch, name: shape.ValueField, key: []byte(`"` + shape.ValueField + `":`)}
+			branch = &node{
+				kind: kindRecord, name: branch.name, fields: []field{value}, index: map[string]int{value.name: 0},
+			}
+		}
+		if branch.kind == kindRecord {
+			wrapped.records++
+		}
+		wrapped.branches = append(wrapped.branches, branch)
+	}
+	wrapped.planColumn()
+	return wrapped
+}
+
 var shapeKinds = map[kind]shape.Kind{
 	kindNull: shape.Null, kindBoolean: shape.Boolean, kindInt: shape.Integer, kindLong: shape.Integer,
 	kindFloat: shape.Double, kindDouble: shape.Double, kindBytes: shape.Bytes, kindString: shape.String,

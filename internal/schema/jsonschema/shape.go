@@ -3,6 +3,7 @@ package jsonschema
 import (
 	"cmp"
 	"encoding/json"
+	"slices"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
@@ -21,6 +22,8 @@ func (c *compiled) Describe(string) *shape.Type {
 type describer struct {
 	known  map[*node]*shape.Type
 	budget schema.Budget
+	// nullBudget is separate, so that refusesNull cannot cost a field its type.
+	nullBudget schema.Budget
 }
 
 var (
@@ -44,11 +47,7 @@ func summarize(parts []*node) summary {
 	s := summary{types: parts[0].types &^ typeNull}
 	for _, part := range parts {
 		for _, e := range part.enums {
-			var listed types
-			for _, v := range e.values.children() {
-				listed |= v[0].kind
-			}
-			s.types &= listed
+			s.types &= e.listTypes()
 		}
 		if part.format != nil {
 			s.format = part.format.Name
@@ -84,7 +83,7 @@ func (d *describer) describe(n *node) *shape.Type {
 			}
 		}
 	case len(t.Fields) > 0:
-		t.Kind = shape.Record
+		t.Kind, t.IsClosed = shape.Record, slices.ContainsFunc(parts, (*node).isClosed)
 	case len(s.branches) > 0 && (kind == shape.JSON || kind == shape.Map || (kind == shape.List && s.items == nil)):
 		t.Kind = shape.Union
 		for _, branch := range s.branches {
@@ -104,10 +103,13 @@ func (d *describer) describe(n *node) *shape.Type {
 
 // describeProperties takes each property from the first part that gives it a type.
 func (d *describer) describeProperties(parts []*node) (fields []shape.Field) {
-	chosen := map[string]*node{}
+	chosen, isRequired := map[string]*node{}, map[string]bool{}
 	for _, part := range parts {
 		if d.budget.Spend(len(part.properties.names)) != nil {
 			return nil
+		}
+		for _, name := range part.required {
+			isRequired[name] = true
 		}
 		for _, name := range part.properties.names {
 			earlier, property := chosen[name], part.properties.nodes[name]
@@ -122,8 +124,30 @@ func (d *describer) describeProperties(parts []*node) (fields []shape.Field) {
 	for i := range fields {
 		property := chosen[fields[i].Name]
 		fields[i].Type, fields[i].Default = d.describe(property), property.formatDefault
+		fields[i].IsRequired, fields[i].RefusesNull = isRequired[fields[i].Name], d.refusesNull(property)
 	}
 	return fields
+}
+
+// isClosed reports whether an object can have only the members that its properties name.
+func (n *node) isClosed() bool {
+	return n.additional != nil && n.additional.types == 0 && len(n.patterns) == 0
+}
+
+// refusesNull looks only at the types and the enums, so it can miss that null is invalid.
+func (d *describer) refusesNull(n *node) bool {
+	parts, _ := appendParts(nil, &d.nullBudget, n)
+	return slices.ContainsFunc(parts, func(part *node) bool {
+		return part.types&typeNull == 0 ||
+			slices.ContainsFunc(part.enums, func(e enum) bool { return e.listTypes()&typeNull == 0 })
+	})
+}
+
+func (e enum) listTypes() (listed types) {
+	for _, v := range e.values.children() {
+		listed |= v[0].kind
+	}
+	return listed
 }
 
 // formatDefault returns the JSON of the keyword default, or "".

@@ -47,6 +47,7 @@ type field struct {
 
 type enum struct {
 	names    map[int32]string // as JSON
+	symbols  map[int32]string // without quotes
 	numbers  map[string]int32
 	isClosed bool
 	isNull   bool // google.protobuf.NullValue
@@ -175,13 +176,17 @@ func (b *builder) findEnum(from protoreflect.EnumDescriptor) *enum {
 	if e := b.enums[from.FullName()]; e != nil {
 		return e
 	}
-	e := &enum{names: map[int32]string{}, numbers: map[string]int32{}, isClosed: from.IsClosed()}
+	e := &enum{
+		names: map[int32]string{}, symbols: map[int32]string{}, numbers: map[string]int32{}, isClosed: from.IsClosed(),
+	}
 	for i := from.Values().Len() - 1; i >= 0; i-- { // the first alias prevails
 		name, number := string(from.Values().Get(i).Name()), int32(from.Values().Get(i).Number())
 		e.names[number], e.numbers[name] = `"`+name+`"`, number
+		e.symbols[number] = name
 	}
 	if e.isNull = from.FullName() == "google.protobuf.NullValue"; e.isNull {
 		e.names[0] = "null"
+		e.symbols = nil
 	}
 	b.enums[from.FullName()] = e
 	return e

@@ -111,6 +111,7 @@ func (known describer) describeField(f *field) shape.Field {
 		t.Kind, zero = shape.Bytes, `""`
 	case protoreflect.EnumKind:
 		t.Kind, zero = shape.String, cmp.Or(f.enum.names[0], zero)
+		t.Symbols = f.enum.symbols
 	case protoreflect.BoolKind:
 		t.Kind, zero = shape.Boolean, "false"
 	case protoreflect.FloatKind, protoreflect.DoubleKind:

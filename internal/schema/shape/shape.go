@@ -23,6 +23,9 @@ type Flattener interface {
 	Flatten(payload, decoded []byte) ([]byte, error)
 }
 
+// ValueField holds a value that is not a record.
+const ValueField = "value"
+
 // NameTypeField returns a free name for the field that holds the type of a record.
 func NameTypeField(isTaken func(string) bool) string {
 	name := "_type"
@@ -92,6 +95,11 @@ type Type struct {
 	PerSecond int64
 	// Fields are those of a Record.
 	Fields []Field
+	// IsClosed marks a Record of a JSON schema that allows no other members.
+	IsClosed bool
+	// Symbols has the names of a Protobuf enum's numbers. Such a String shows any other number as
+	// it is. The map must not be modified.
+	Symbols map[int32]string
 	// IsDecimal marks a Record whose fields value and scale are those of confluent.type.Decimal.
 	IsDecimal bool
 	// Items is the type of the values in a List or a Map.
@@ -107,6 +115,8 @@ type Field struct {
 	// Default, if not nil, returns the JSON that a record without the field stands for, or "" if
 	// there is none. It is a function, because a short default can expand to a large value.
 	Default func() string
+	// IsRequired and RefusesNull say that a JSON member cannot be absent, and cannot be null.
+	IsRequired, RefusesNull bool
 	// IsTypeName marks the field that a Flattener adds.
 	IsTypeName bool
 	// Number identifies a Protobuf field in all versions, and Aliases are the former names of an
