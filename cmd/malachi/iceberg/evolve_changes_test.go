@@ -3,6 +3,7 @@ package main
 // This file proposes changes of schemas. The registry decides which of them are compatible.
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 )
@@ -39,6 +40,11 @@ func listSchemaChanges() []schemaChange {
 		{"fill an empty message", weights{protobuf: 4}, (*g).fillEmptyMessage, true},
 		{"reuse a former name", weights{protobuf: 1}, (*g).reuseName, true},
 		{"add or remove repeated", weights{protobuf: 3}, (*g).toggleRepeated, true},
+		{"turn an integer into an enum", weights{protobuf: 3}, (*g).changeToEnum, true},
+		{"add a symbol for an unused number", weights{protobuf: 2}, (*g).addUnusedSymbol, false},
+		{"add a symbol", weights{protobuf: 3}, (*g).addSymbol, true},
+		{"rename a symbol", weights{protobuf: 3}, (*g).renameSymbol, true},
+		{"swap two symbols", weights{protobuf: 3}, (*g).swapSymbols, true},
 		{"declare a member", weights{json: 8}, (*g).declareMember, true},
 	}
 }
@@ -239,6 +245,40 @@ func (g *schemaGenerator) changeToTime(s typeSite) bool {
 		return g.changeKind(s, kindDate)
 	}
 	return s.kind == kindInt64 && g.changeKind(s, kindTimestamp)
+}
+
+func (g *schemaGenerator) changeToEnum(s typeSite) bool {
+	integers := []modelKind{kindBoolean, kindInt32, kindInt64, kindUint32, kindUint64}
+	return slices.Contains(integers, s.kind) && g.changeKind(s, kindEnum)
+}
+
+func (g *schemaGenerator) addUnusedSymbol(s typeSite) bool {
+	return !s.isLarge && len(g.kinds[s.id]) == 1 && g.addSymbol(s)
+}
+
+func (g *schemaGenerator) addSymbol(s typeSite) bool {
+	if s.kind != kindEnum {
+		return false
+	}
+	s.symbols = append(s.symbols, fmt.Sprint("S", g.takeID()))
+	return true
+}
+
+func (g *schemaGenerator) renameSymbol(s typeSite) bool {
+	if s.kind != kindEnum {
+		return false
+	}
+	s.symbols[g.random.IntN(len(s.symbols))] = fmt.Sprint("S", g.takeID())
+	return true
+}
+
+func (g *schemaGenerator) swapSymbols(s typeSite) bool {
+	if s.kind != kindEnum {
+		return false
+	}
+	order := g.random.Perm(len(s.symbols))
+	s.symbols[order[0]], s.symbols[order[1]] = s.symbols[order[1]], s.symbols[order[0]]
+	return true
 }
 
 // changeToUnion adds a branch of another class, with which Avro's JSON needs no wrapper.

@@ -56,8 +56,11 @@ type modelType struct {
 	isNullable bool
 	// isNullLast orders an Avro union, whose default must be of its first branch.
 	isNullLast bool
-	// isLarge lets an integer have values that no double or time can hold.
+	// isLarge lets an integer have values that no double or time can hold, and a Protobuf enum
+	// numbers without a symbol.
 	isLarge bool
+	// symbols are those of a scalar's numbers from 0, whenever it is an enum.
+	symbols []string
 	// unit is that of an Avro timestamp.
 	unit time.Duration
 
@@ -120,6 +123,7 @@ func (t *modelType) clone() *modelType {
 	c := *t
 	c.fields = cloneFields(t.fields)
 	c.removed = cloneFields(t.removed)
+	c.symbols = slices.Clone(t.symbols)
 	c.items = t.items.clone()
 	c.branches = nil
 	for _, branch := range t.branches {

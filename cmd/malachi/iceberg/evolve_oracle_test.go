@@ -138,9 +138,36 @@ func (o columnOracle) describeAs(kind modelKind, types []versionedType, cells []
 	case kindList, kindMap:
 		o.describeItems(column, expandUnions(types), cells)
 	default:
+		if o.format == formatProtobuf && kind == kindString {
+			cells = nameNumbers(types, cells)
+		}
 		describeScalars(column, listUsed(types), cells)
 	}
 	return column
+}
+
+// nameNumbers returns the cells with the symbols of the newest version that is an enum, if any.
+func nameNumbers(types []versionedType, cells []modelCell) []modelCell {
+	enums := slices.DeleteFunc(slices.Clone(types), func(t versionedType) bool { return t.kind != kindEnum })
+	if len(enums) == 0 {
+		return cells
+	}
+	newest := slices.MaxFunc(enums, func(a, b versionedType) int { return a.version - b.version })
+	named := slices.Clone(cells)
+	for i, c := range cells {
+		number := fmt.Sprint(c.value)
+		switch v := c.value.(type) {
+		case bool:
+			number = fmt.Sprint(toZeroOrOne(v))
+		case enumValue:
+			number = fmt.Sprint(v.number)
+		}
+		named[i].value = number
+		if n, err := strconv.Atoi(number); err == nil && n >= 0 && n < len(newest.symbols) {
+			named[i].value = newest.symbols[n]
+		}
+	}
+	return named
 }
 
 func describeScalars(column *wantedColumn, types []versionedType, cells []modelCell) {
@@ -203,7 +230,7 @@ func joinScalarKinds(format schemaFormat, kinds []modelKind) modelKind {
 	case areAmong(kindTimestamp), isAvro && areAmong(kindInt32, kindInt64, kindTimestamp):
 		return kindTimestamp
 	case areAmong(kindString), areAmong(kindEnum),
-		isProtobuf && areAmong(kindEnum, kindInt32, kindInt64, kindUint32, kindUint64),
+		isProtobuf && areAmong(kindEnum, kindBoolean, kindInt32, kindInt64, kindUint32, kindUint64),
 		isJSON && areAmong(kindString, kindDate), isJSON && areAmong(kindString, kindTimestamp):
 		return kindString
 	case areAmong(kindString, kindBytes):
@@ -337,8 +364,6 @@ func formatCell(value any, column modelKind, unit time.Duration) string {
 	case []byte:
 		return hex.EncodeToString(v)
 	case enumValue:
-		// An integer of another version stays a number, although a Protobuf reader would show the
-		// symbol. A query for the symbol therefore omits those rows.
 		return v.symbol
 	case misfitValue:
 		return formatAsJSON(v.value)

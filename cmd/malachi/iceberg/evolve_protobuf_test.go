@@ -66,8 +66,8 @@ func declareProtobufType(out *strings.Builder, t *modelType) {
 		declareProtobufType(out, t.items)
 	case kindEnum:
 		fmt.Fprintf(out, " enum %s {", nameProtobufType(t))
-		for number := range enumSymbols {
-			fmt.Fprintf(out, " %s = %d;", newEnumValue(t, number).symbol, number)
+		for number, symbol := range t.symbols {
+			fmt.Fprintf(out, " %s = %d;", symbol, number)
 		}
 		out.WriteString(" }")
 	case kindRecord:

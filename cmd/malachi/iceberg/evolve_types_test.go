@@ -87,6 +87,9 @@ func (g *schemaGenerator) newRoot() *modelType {
 func (g *schemaGenerator) newScalar(kind modelKind) *modelType {
 	t := &modelType{id: g.takeID(), kind: kind, unit: pickOne(g.random, time.Millisecond, time.Microsecond)}
 	t.isLarge = kind != kindDate && kind != kindTimestamp && oneIn(g.random, 3)
+	for number := range enumSymbols {
+		t.symbols = append(t.symbols, fmt.Sprintf("E%d_%c", t.id, 'A'+number))
+	}
 	g.kinds[t.id] = []modelKind{kind}
 	return t
 }

@@ -84,6 +84,9 @@ func (g valueGenerator) newRecord(t *modelType) recordValue {
 
 func (g valueGenerator) newScalar(t *modelType) any {
 	small := g.random.Int64N(2000) - 500
+	if g.format == formatProtobuf && oneIn(g.random, 2) { // an enum can have the number
+		small = g.random.Int64N(2 * enumSymbols)
+	}
 	isLarge := t.isLarge && oneIn(g.random, 3)
 	switch t.kind {
 	case kindBoolean:
@@ -109,7 +112,10 @@ func (g valueGenerator) newScalar(t *modelType) any {
 	case kindBytes:
 		return pickOne(g.random, []byte{}, []byte("tea"), []byte{0xff, 0, byte(small)})
 	case kindEnum:
-		return newEnumValue(t, g.random.IntN(enumSymbols))
+		if isLarge && g.format == formatProtobuf {
+			return newEnumValue(t, len(t.symbols)+g.random.IntN(2))
+		}
+		return newEnumValue(t, g.random.IntN(len(t.symbols)))
 	case kindDate:
 		at := time.Unix(0, 0).UTC().AddDate(0, 0, 20*int(small))
 		return timeValue{at: at, isDate: true, text: at.Format(time.DateOnly)}
@@ -117,11 +123,14 @@ func (g valueGenerator) newScalar(t *modelType) any {
 	return g.newTimestamp(t)
 }
 
-// enumSymbols is the size of every enum.
+// enumSymbols is the first size of every enum.
 const enumSymbols = 3
 
 func newEnumValue(t *modelType, number int) enumValue {
-	return enumValue{number: number, symbol: fmt.Sprintf("E%d_%c", t.id, 'A'+number)}
+	if number >= len(t.symbols) {
+		return enumValue{number: number, symbol: fmt.Sprint(number)}
+	}
+	return enumValue{number: number, symbol: t.symbols[number]}
 }
 
 // newTimestamp returns a time in one of the forms that validation accepts for a JSON date-time.

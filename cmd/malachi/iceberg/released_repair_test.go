@@ -19,7 +19,9 @@ import (
 func TestRepairFixesTheTablesOfTheReleasedWriterWithoutTheirTopics(t *testing.T) {
 	findTool(t, "iceberg-readers")
 	released := buildReleasedWriter(t)
-	tables := []releasedTable{describeReleasedOrders(), describeReleasedPings(), describeReleasedVisits()}
+	tables := []releasedTable{
+		describeReleasedOrders(), describeReleasedPings(), describeReleasedVisits(), describeReleasedStates(),
+	}
 
 	// This version's `sync` continues the tables of one lake, and never sees those of the other.
 	continued := newFixture(t)

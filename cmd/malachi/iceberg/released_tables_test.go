@@ -175,3 +175,37 @@ func describeReleasedVisits() releasedTable {
 		errors: []string{"e"},
 	}
 }
+
+// describeReleasedStates has cells whose meaning depends on their row's version.
+func describeReleasedStates() releasedTable {
+	return releasedTable{
+		topic: "states", format: formatProtobuf,
+		versions: [2]string{
+			`syntax = "proto3";
+			message Event {
+				enum State { OFF = 0; ON = 1; }
+				State state = 1; int32 next = 2; int32 total = 3;
+			}`,
+			`syntax = "proto3";
+			message Event {
+				enum State { ON = 0; OFF = 1; LOST = 2; }
+				State state = 1; State next = 2; int32 net = 3; int32 total = 4;
+			}`,
+		},
+		stages: [3][]releasedRecord{{
+			{key: "a", version: 1, value: `{"state":"ON","next":2,"total":1}`},
+			{key: "b", version: 1, value: `{"state":2,"total":2}`},
+		}, {
+			{key: "c", version: 2, value: `{"state":"ON","next":"OFF","net":3,"total":30}`},
+		}, {
+			{key: "d", version: 1, value: `{"state":"OFF","next":1,"total":4}`},
+		}},
+		faulty: map[string]string{"state": "varchar a=ON b=2 c=ON", "total": "bigint a=1 b=2 c=30"},
+		repaired: map[string]string{
+			"state": "varchar a=OFF b=LOST c=ON d=ON",
+			"next":  "varchar a=LOST b=ON c=OFF d=OFF",
+			"net":   "bigint a=1 b=2 c=3 d=4",
+			"total": "bigint a=0 b=0 c=30 d=0",
+		},
+	}
+}

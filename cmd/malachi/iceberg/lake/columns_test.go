@@ -297,6 +297,61 @@ var evolutions = []evolution{
 		"z long, n long", "0 1; 0 7; 0 3; 0 (null)",
 	},
 	{
+		"an integer and a boolean that become enums", schema.Protobuf,
+		[][]string{
+			{proto(`message M { int32 s = 1; bool b = 2; }`), `{"s":1,"b":true}`, `{}`, `{"s":7}`},
+			{proto(`message M { enum E { NEW = 0; PAID = 1; } E s = 1; E b = 2; }`), `{"s":"PAID"}`},
+			{proto(`message M { enum E { NEW = 0; PAID = 1; SENT = 7; } E s = 1; E b = 2; }`), `{"s":"SENT"}`},
+		},
+		"s string, b string", "PAID PAID; NEW NEW; SENT NEW; PAID NEW; SENT NEW",
+	},
+	{
+		"swapped symbols in a list, a map and a record", schema.Protobuf,
+		[][]string{
+			{
+				proto(`message M { enum E { A = 0; B = 1; } message I { E e = 1; } repeated E l = 1; ` +
+					`map<string, E> m = 2; I i = 3; }`),
+				`{"l":["A","B",2],"m":{"k":"B"},"i":{}}`,
+			},
+			{
+				proto(`message M { enum E { B = 0; A = 1; C = 2; } message I { E e = 1; } repeated E l = 1; ` +
+					`map<string, E> m = 2; repeated I i = 3; }`),
+				`{"l":["A"],"i":[{"e":"A"}]}`,
+			},
+		},
+		"l list, m map, i list", `["B","A","C"] [{"key":"k","value":"A"}] [{"e":"B"}]; ["A"] [] [{"e":"A"}]`,
+	},
+	{
+		"an added enum that is renamed, and becomes an integer", schema.Protobuf,
+		[][]string{
+			{proto(`message M { int32 n = 1; }`), `{}`},
+			{proto(`message M { enum E { A = 0; B = 1; } int32 n = 1; E s = 2; }`), `{"s":"B"}`},
+			{proto(`message M { enum E { NONE = 0; } int32 n = 1; E s = 2; }`), `{"s":1}`},
+			{proto(`message M { int32 n = 1; int64 s = 2; }`), `{"s":0}`, `{"s":5}`},
+		},
+		"n long, s string", "0 NONE; 0 B; 0 B; 0 NONE; 0 5",
+	},
+	{
+		"a record that becomes one of a union with a string", schema.Avro,
+		[][]string{
+			{avroRecord(`{"name":"n","type":"int"}`), `{"n":1}`},
+			{
+				`["string",` + avroRecord(`{"name":"n","type":"int"},{"name":"c","type":"int","default":5}`) + `]`,
+				`{"n":2,"c":3}`, `"ping"`,
+			},
+		},
+		"", "",
+	},
+	{
+		"an object that can also be a string", schema.JSON,
+		[][]string{
+			{`{"type":"object","properties":{"n":{"type":"integer"}}}`, `{"n":1}`},
+			{`{"oneOf":[{"type":"object","properties":{"n":{"type":"integer"}}},{"type":"string"}]}`, `{"n":2}`, `"a"`},
+			{`{"type":["object","string"],"properties":{"n":{"type":"integer"}}}`, `{"n":3}`},
+		},
+		"", "",
+	},
+	{
 		"a member that is declared later", schema.JSON,
 		[][]string{
 			{`{"properties":{"n":{"type":"integer"}}}`, `{"n":1,"channel":"web"}`, `{"n":2}`},
@@ -308,6 +363,10 @@ var evolutions = []evolution{
 
 // The results of these evolutions have columns in an order that depends on that of the records.
 var unorderedResults = map[string][]string{
+	"a record that becomes one of a union with a string": {
+		"1 5 (null) R; 2 3 (null) R; (null) (null) ping string", "n", "c", "value", "_type",
+	},
+	"an object that can also be a string":          {"1; 2; (null); 3", "n"},
 	"a default for one record of a union":          {"1 (null) In; (null) 5 Out; (null) 4 Out", "n", "c", "_type"},
 	"bytes that become a union, and a time of day": {"01:00:00; 02:00:00", "t"},
 	"a rename to the name that another record has": {"1 7; 2 (null); 3 7; 4 (null); 5 0", "y", "n"},
@@ -666,5 +725,79 @@ func TestNewColumnsOfS3TablesHaveNoCapitals(t *testing.T) {
 				t.Errorf("%s is %v in %v", column, f, engine.Schema())
 			}
 		}
+	})
+}
+
+func TestAddedSymbolRewritesOnlyIfARowHasItsNumber(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	simulate(t, func(t *testing.T, w *world) {
+		countRewrites := func() int { return strings.Count(fmt.Sprint(w.log), "rewriting the earlier rows") }
+		for _, step := range []struct {
+			symbols, value string
+			rewrites       int
+		}{
+			{"", `{"s":9}`, 0},
+			{"B = 1;", `{"s":"B"}`, 0},
+			{"B = 1; C = 9;", `{"s":"C"}`, 1},
+			{"B = 1; C = 9; D = 2;", `{"s":"D"}`, 1},
+		} {
+			w.writeValues(schema.Protobuf, enumMessage("A = 0; "+step.symbols, "E s"), step.value)
+			w.syncSubject()
+			if n := countRewrites(); n != step.rewrites {
+				t.Errorf("after %q, there were %d rewrites, want %d", step.symbols, n, step.rewrites)
+			}
+		}
+		w.wantFields("s string", "C; B; C; D")
+	})
+}
+
+func TestMessagesThatShareAColumnKeepTheirOwnSymbols(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		const a = `message A { enum E { OFF = 0; ON = 1; } E s = 1; } `
+		w.writeValues(schema.Protobuf, proto(a+`message B { enum E { ON = 0; } E s = 1; }`), `{"s":"ON"}`)
+		w.writeValues(schema.Protobuf, proto(`message B { enum E { ON = 0; } E s = 1; } `+a), `{}`)
+		w.syncSubject()
+		w.writeValues(schema.Protobuf, proto(`message B { enum E { UP = 0; } E s = 1; } `+a), `{}`)
+		w.syncSubject()
+		w.wantRows("A ON; B UP; B UP", "_type", "s")
+	})
+}
+
+func TestStoredSymbolsAreBounded(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var symbols, fields strings.Builder
+		for i := range 1000 {
+			fmt.Fprintf(&symbols, "S%d = %[1]d; ", i)
+		}
+		for i := range 100 {
+			fmt.Fprintf(&fields, "E f%d = %[1]d; ", i+1)
+		}
+		w.writeValues(schema.Protobuf, proto(`message M { enum E { `+symbols.String()+`} `+fields.String()+`}`),
+			`{"f1":"S1","f100":"S2"}`)
+		w.syncSubject()
+		w.wantRows("S1 S2", "f1", "f100")
+		if size := len(w.load().State.Columns); size > 400_000 || !strings.Contains(fmt.Sprint(w.log), "too many") {
+			t.Errorf("the columns have %d bytes, want at most 400,000 and a warning", size)
+		}
+	})
+}
+
+func TestRewriteDoesNotDropAnotherEnginesNestedColumn(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	simulate(t, func(t *testing.T, w *world) {
+		w.writeValues(schema.Protobuf, proto(`message M { message I { int32 n = 1; } I i = 1; }`), `{"i":{"n":1}}`)
+		w.syncSubject()
+		w.change(func(tx *table.Transaction) error {
+			return tx.UpdateSchema(true, false).
+				AddColumn([]string{"i", "note"}, iceberg.PrimitiveTypes.Int32, "", false, nil).Commit()
+		})
+		w.writeValues(schema.Protobuf, proto(`message M { message I { int32 n = 1; } repeated I i = 1; }`), `{}`)
+		wantUnfit(t, w.sync(), "its field note")
+		w.wantFields("i struct", `{"n":1,"note":null}`)
+		w.change(func(tx *table.Transaction) error {
+			return tx.UpdateSchema(true, false).DeleteColumn([]string{"i", "note"}).Commit()
+		})
+		w.syncSubject()
+		w.wantFields("i list", `[{"n":1}]; []`)
 	})
 }

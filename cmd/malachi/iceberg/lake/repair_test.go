@@ -179,3 +179,125 @@ func TestRepairFillsOnlyWhatTheReleaseLeftNull(t *testing.T) {
 		}
 	})
 }
+
+// releasedCase is a table of 0.8.0 with the versions of its schema.
+type releasedCase struct {
+	name     string
+	format   schema.Type
+	versions []string
+	// columns has the name, the field and the kind of each column.
+	columns []string
+	stored  []releasedRow
+	// later is a value of the first version, whose row is the last one.
+	later        string
+	fields, rows string
+}
+
+func storeCells(id int64, fields ...any) releasedRow { return releasedRow{schema: id, fields: fields} }
+
+func enumMessage(symbols, field string) string {
+	return proto(`message M { enum E { ` + symbols + ` } ` + field + ` = 1; }`)
+}
+
+var releasedCases = []releasedCase{
+	{
+		"swapped and renamed symbols", schema.Protobuf,
+		[]string{
+			enumMessage("A = 0; B = 1;", "E s"), enumMessage("B = 0; A = 1;", "E s"),
+			enumMessage("B = 0; C = 1; A = 2;", "E s"),
+		},
+		[]string{"s s string"},
+		[]releasedRow{storeCells(1, "A"), storeCells(1, "2"), storeCells(2, "A"), storeCells(3, "A")},
+		`{"s":"B"}`, "s string", "B; A; C; A; C",
+	},
+	{
+		"an added symbol", schema.Protobuf,
+		[]string{enumMessage("A = 0;", "E s"), enumMessage("A = 0; B = 1;", "E s")},
+		[]string{"s s string"},
+		[]releasedRow{storeCells(1, "1"), storeCells(2, "B")},
+		`{"s":1}`, "s string", "B; B; B",
+	},
+	{
+		"an integer that became an enum, and was renamed", schema.Protobuf,
+		[]string{
+			enumMessage("A = 0;", "int32 s"), enumMessage("A = 0; B = 1;", "E s"), enumMessage("B = 0; A = 1;", "E s"),
+			enumMessage("B = 0; C = 1;", "E t"),
+		},
+		[]string{"s s integer", "s_2 s string", "t t string"},
+		[]releasedRow{
+			storeCells(1, int64(1)), storeCells(2, nil, "B"), storeCells(3, nil, "B"), storeCells(4, nil, nil, "C"),
+		},
+		`{"s":1}`, "t string", "C; C; B; C; C",
+	},
+	{
+		"an enum that became an integer", schema.Protobuf,
+		[]string{enumMessage("A = 0; B = 1;", "E s"), enumMessage("A = 0;", "int32 s")},
+		[]string{"s s string", "s_2 s integer"},
+		[]releasedRow{storeCells(1, "B"), storeCells(2, nil, int64(1))},
+		`{}`, "s string", "B; B; A",
+	},
+	{
+		"a name that a new number got", schema.Protobuf,
+		[]string{proto(`message M { int32 a = 1; }`), proto(`message M { int32 b = 1; int32 a = 2; }`)},
+		[]string{"a a integer", "b b integer"},
+		[]releasedRow{storeCells(1, int64(1)), storeCells(2, int64(20), int64(2))},
+		`{"a":3}`, "b long, a long", "1 0; 2 20; 3 0",
+	},
+	{
+		"swapped names", schema.Protobuf,
+		[]string{proto(`message M { int32 a = 1; int32 b = 2; }`), proto(`message M { int32 b = 1; int32 a = 2; }`)},
+		[]string{"a a integer", "b b integer"},
+		[]releasedRow{storeCells(1, int64(1), int64(10)), storeCells(2, int64(20), int64(2))},
+		`{"a":3,"b":30}`, "b long, a long", "1 10; 2 20; 3 30",
+	},
+	{
+		"the defaults of a row's own version", schema.JSON,
+		[]string{
+			`{"properties":{"a":{"type":"integer","default":1},"b":{"type":["integer","null"],"default":1},` +
+				`"c":{"type":"integer","default":1}},"required":["c"]}`,
+			`{"properties":{"a":{"type":"integer","default":2}}}`,
+		},
+		[]string{"a a integer", "b b integer", "c c integer"},
+		// Another engine has set the cells of c to null, and the last cell of a.
+		[]releasedRow{storeCells(1), storeCells(2), storeCells(2, int64(7)), {2, `{"a":8,"other":0}`, nil}},
+		`{"c":5}`, "a long, b long, c long",
+		"1 (null) (null); 2 (null) (null); 7 (null) (null); (null) (null) (null); 1 1 5",
+	},
+	{
+		"a union that is in the column value", schema.Avro,
+		[]string{`["string",` + avroRecord(`{"name":"n","type":"int"}`) + `]`},
+		[]string{"value value json"},
+		[]releasedRow{storeCells(1, `{"n":1}`)},
+		`{"n":2}`, "value string", `{"n":1}; {"n":2}`,
+	},
+}
+
+func TestRepairReadsEachCellByItsRowsVersion(t *testing.T) {
+	inv.Covers(t, "INV-I4")
+	for _, c := range releasedCases {
+		for _, order := range []string{"repair first", "sync first"} {
+			t.Run(c.name+", "+order, func(t *testing.T) {
+				simulate(t, func(t *testing.T, w *world) {
+					later := w.encode(t, c.format, c.versions[0], c.later)
+					for _, version := range c.versions[1:] {
+						w.encode(t, c.format, version)
+					}
+					var columns []string
+					for _, column := range c.columns {
+						parts := strings.Fields(column)
+						columns = append(columns,
+							fmt.Sprintf(`{"name":%q,"field":%q,"kind":%q}`, parts[0], parts[1], parts[2]))
+					}
+					w.writeReleased("["+strings.Join(columns, ",")+"]", c.stored...)
+					if order == "repair first" {
+						check(t, w.repair(w.subjectDeps()))
+					}
+					w.writeEncoded(later)
+					w.syncSubject()
+					check(t, w.repair(w.subjectDeps()))
+					w.wantFields(c.fields, c.rows)
+				})
+			})
+		}
+	}
+}

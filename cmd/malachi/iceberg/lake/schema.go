@@ -90,8 +90,36 @@ func (e *evolution) extendFields(fields []iceberg.NestedField, columns []*rows.C
 		if f.Type, err = e.extendType(f.Type, c); err != nil {
 			return nil, fmt.Errorf("column %s: %w", c.Name, err)
 		}
+		if !c.IsRetired {
+			continue
+		}
+		if foreign := findForeignField(f.Type, c); foreign != "" {
+			return nil, fmt.Errorf("column %s must be replaced, which would lose its field %s that another engine has "+
+				"added: copy that field to a new top-level column, and drop it: %w", c.Name, foreign, ledger.ErrUnfit)
+		}
 	}
 	return fields, nil
+}
+
+// findForeignField returns the path of a field in a column's type that has no column, or "".
+func findForeignField(t iceberg.Type, c *rows.Column) string {
+	switch t := t.(type) {
+	case *iceberg.ListType:
+		return findForeignField(t.Element, c.Items)
+	case *iceberg.MapType:
+		return findForeignField(t.ValueType, c.Items)
+	case *iceberg.StructType:
+		for _, f := range t.FieldList {
+			i := slices.IndexFunc(c.Fields, func(c *rows.Column) bool { return c.ID == f.ID })
+			if i < 0 {
+				return f.Name
+			}
+			if path := findForeignField(f.Type, c.Fields[i]); path != "" {
+				return f.Name + "." + path
+			}
+		}
+	}
+	return ""
 }
 
 // renameFields returns a copy of the fields with the names of their columns, and without the

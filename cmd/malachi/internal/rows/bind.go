@@ -27,8 +27,7 @@ const (
 	widestScale = 18
 )
 
-// valueField holds a value that is not a record.
-const valueField = "value"
+const valueField = shape.ValueField
 
 // ErrFilesOutdated stops an export, which cannot rewrite its files. It is a storage.ErrConflict.
 var ErrFilesOutdated = fmt.Errorf("the earlier files cannot represent that: %w", storage.ErrConflict)
@@ -42,6 +41,8 @@ type binding struct {
 	path      string // of the field, for messages
 	index     int    // of the column in its record
 	items     *binding
+	// enum, if not nil, has the symbols of the column, and declared those of the values, if any.
+	enum, declared *Enum
 	// fields has nil for a declared field without a column.
 	fields map[string]*binding
 	// defaults are the fields whose absence means the cell absent.
@@ -55,10 +56,21 @@ type mode int
 
 const (
 	adoptsAll mode = iota
-	// widensOnly adds no column, and turns none into text.
+	// widensOnly adds no column, and turns none into text, except for the symbols of an enum.
 	widensOnly
 	// claimsOnly matches the version with the columns of 0.8.0, and changes none.
 	claimsOnly
+)
+
+// past says which rows a family has while one of its versions is bound.
+type past int
+
+const (
+	hasRows past = iota
+	// hasNoRows lasts while an export first meets the family.
+	hasNoRows
+	// hasReleasedRows means that 0.8.0 can have written rows of the version itself.
+	hasReleasedRows
 )
 
 // binder fits the types of one schema into the columns, which it changes as necessary. It changes
@@ -69,13 +81,14 @@ type binder struct {
 	// family is the position of the schema's family, or -1 if no more sources can be stored.
 	family int
 	mode   mode
+	past   past
 	say    func(format string, args ...any)
 
-	free, bindings int
-	enclosing      []*shape.Type
-	depth          int
+	free, freeSymbols, bindings int
+	enclosing                   []*shape.Type
+	depth                       int
 
-	hasChanged bool
+	hasChanged, hasWarnedOfSymbols bool
 	// err is the first change that the format cannot follow.
 	err error
 }
@@ -83,12 +96,13 @@ type binder struct {
 // bindValue returns the binding of the root if the type is a record, and otherwise that of
 // valueField. It returns nil if there are too many columns.
 func (b *binder) bindValue(declared *shape.Type) (bound *binding) {
-	b.free = maxColumns + 1 - b.root.count()
-	if t := shape.Merge(declared.ListAlternatives()); t.Kind == shape.Record && len(t.Fields) > 0 && !t.IsDecimal {
+	b.free, b.freeSymbols = maxColumns+1-b.root.count(), maxSymbols-b.countSymbols()
+	if hasFields(declared) {
 		bound = b.bind(&b.root, declared, "")
 	} else {
 		field := shape.Field{Name: valueField, Type: declared}
-		wrapper := &shape.Type{Kind: shape.Record, Name: t.Name, Fields: []shape.Field{field}}
+		name := shape.Merge(declared.ListAlternatives()).Name
+		wrapper := &shape.Type{Kind: shape.Record, Name: name, Fields: []shape.Field{field}}
 		if root := b.bind(&b.root, wrapper, ""); root != nil {
 			bound = root.fields[valueField]
 		}
@@ -97,6 +111,12 @@ func (b *binder) bindValue(declared *shape.Type) (bound *binding) {
 		b.nameColumns()
 	}
 	return bound
+}
+
+// hasFields reports whether a value's fields get the columns, instead of valueField.
+func hasFields(declared *shape.Type) bool {
+	t := shape.Merge(declared.ListAlternatives())
+	return t.Kind == shape.Record && len(t.Fields) > 0 && !t.IsDecimal
 }
 
 // rewrite notes a change that earlier rows must follow.
@@ -144,7 +164,7 @@ func (b *binder) resolve(leaf shape.Kind, t *shape.Type) (*shape.Type, []*shape.
 // sketch returns the column that a type needs, without the fields of a record.
 func (b *binder) sketch(leaf shape.Kind, declared *shape.Type) *Column {
 	t, alternatives := b.resolve(leaf, declared)
-	c := &Column{Kind: t.Kind, Scale: t.Scale, PerSecond: t.PerSecond}
+	c := &Column{Kind: t.Kind, Scale: t.Scale, PerSecond: t.PerSecond, Enums: b.describeEnum(t)}
 	switch {
 	case t.Kind == shape.Record && len(t.Fields) == 0:
 		c.Kind, c.IsEmpty = shape.JSON, true
@@ -166,6 +186,10 @@ func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
 	out := &binding{column: c, kind: t.Kind, perSecond: t.PerSecond, path: path}
 	if timeLayouts[c.Kind] != "" {
 		c.PerSecond = cmp.Or(c.PerSecond, t.PerSecond) // 0.8.0 did not store it
+	}
+	isText := t.Kind == shape.String && t.Symbols == nil
+	if e := c.findEnum(b.family); e != nil && e.Released == nil && !isText {
+		out.enum, out.declared = e, &Enum{Symbols: t.Symbols}
 	}
 	switch {
 	case c.Kind == shape.String && t.Kind != shape.String:
@@ -221,6 +245,13 @@ func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []
 			}
 		}
 		m.finish()
+		if b.past == hasReleasedRows && b.format == Iceberg && b.family >= 0 && len(recordTypes) == 1 {
+			m.noteStrays(record)
+		}
+	}
+	// The commits of an export of 0.8.0 do not say whether its rows have undeclared members.
+	if b.past == hasReleasedRows && b.format != Iceberg && b.versions().Type == schema.JSON && !merged.IsClosed {
+		b.versions().HasUndeclared = true
 	}
 	if b.mode != claimsOnly {
 		b.followRenames(record)
@@ -261,7 +292,19 @@ func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, 
 	}
 	position = m.linkDuplicate(position, f, declared)
 	c := m.record.Fields[position]
-	if wider := widen(c, m.sketchFor(c, declared)); wider != c {
+	want := m.sketchFor(c, declared)
+	m.limitSymbols(c, want, path)
+	if wider := widen(c, want); wider != c && m.past == hasNoRows && !c.isNew && !isPromotion(c, wider) {
+		if m.mode != adoptsAll {
+			return nil
+		}
+		if len(m.listOwn(c)) == 0 {
+			return m.addColumn(f, declared, path)
+		}
+		position = m.leaveColumn(position)
+		c = m.record.Fields[position]
+	}
+	if wider := m.widenFor(c, want); wider != c {
 		bound = m.widenColumn(position, c.withType(wider), declared, path)
 	} else {
 		bound = m.bind(c, declared, path)
@@ -279,6 +322,7 @@ func (m *matcher) addColumn(f *shape.Field, declared *shape.Type, path string) *
 		return nil
 	}
 	m.free -= c.count()
+	m.limitSymbols(c, c, path)
 	bound := m.bind(c, declared, path)
 	if bound != nil {
 		bound.index = len(m.record.Fields)
@@ -287,17 +331,59 @@ func (m *matcher) addColumn(f *shape.Field, declared *shape.Type, path string) *
 	return bound
 }
 
+// leaveColumn moves the family's field to a copy of a column that has only other families' rows,
+// and returns the copy's position. An export could not widen the column itself.
+func (m *matcher) leaveColumn(position int) int {
+	shared := m.record.Fields[position]
+	own := shared.withType(shared)
+	own.Name = ""
+	own.keepSources(func(s *Source) bool { return s.Family == m.family })
+	own.makeNew()
+	shared.keepSources(func(s *Source) bool { return s.Family != m.family })
+	position = len(m.record.Fields)
+	for _, s := range own.Sources {
+		m.byKey[s.key()] = append(m.byKey[s.key()], position)
+	}
+	m.record.Fields, m.free = append(m.record.Fields, own), m.free-own.count()
+	return position
+}
+
+// keepSources removes the other sources in and below a column, and the nested columns that have had
+// only those. The columns of 0.8.0 stay.
+func (c *Column) keepSources(isKept func(*Source) bool) {
+	c.Sources = slices.DeleteFunc(c.Sources, func(s *Source) bool { return !isKept(s) })
+	if record := c.findLeaf(); record.Kind == shape.Record {
+		for _, f := range record.Fields {
+			f.keepSources(isKept)
+		}
+		record.dropFields(func(f *Column) bool { return len(f.Sources) == 0 && f.Released == "" })
+	}
+}
+
+// makeNew declares that no row has a column, or any column below it.
+func (c *Column) makeNew() {
+	c.isNew, c.Released = true, ""
+	for _, f := range c.findLeaf().Fields {
+		f.makeNew()
+	}
+}
+
 // widenColumn replaces the column at a position.
 func (m *matcher) widenColumn(position int, wider *Column, declared *shape.Type, path string) *binding {
-	if leaf := wider.findLeaf(); m.mode == claimsOnly || (m.mode == widensOnly && (leaf.IsText || leaf.isAnyJSON())) {
+	leaf := wider.findLeaf()
+	losesType := (leaf.IsText && len(leaf.Enums) == 0) || leaf.isAnyJSON()
+	if m.mode == claimsOnly || (m.mode == widensOnly && losesType) {
 		return nil
 	}
 	old, bound := m.record.Fields[position], m.bind(wider, declared, path)
 	switch {
 	case bound == nil:
-	case old.isNew, m.format != Iceberg && isPromotion(old, wider):
+	case old.isNew, m.past == hasNoRows, m.format != Iceberg && isPromotion(old, wider):
 		wider.IsPending = old.IsPending
 		m.record.Fields[position], m.hasChanged = wider, true
+	case old.takes(wider):
+		m.rewrite("changes the symbol of a number that the field %q can have in earlier rows", path)
+		m.retire(m.record, position, wider)
 	default:
 		m.rewrite("changes the column of the field %q from %s to %s", path, old.describeType(), wider.describeType())
 		m.retire(m.record, position, wider)

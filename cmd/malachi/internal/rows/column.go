@@ -29,6 +29,8 @@ type Column struct {
 	IsText bool      `json:"text,omitempty"`
 	Fields []*Column `json:"fields,omitempty"`
 	Items  *Column   `json:"items,omitempty"`
+	// Enums has the symbols of a string, for each family whose field has been a Protobuf enum.
+	Enums []*Enum `json:"enums,omitempty"`
 
 	// ID is the field ID in an Iceberg table, or 0.
 	ID int `json:"id,omitempty"`
@@ -37,6 +39,8 @@ type Column struct {
 	// Sources are the fields of the schemas that the column holds. A column of 0.8.0 has none until
 	// one of its schemas is met again.
 	Sources []*Source `json:"sources,omitempty"`
+	// Released is the name of the field for which 0.8.0 has made the column, if it has.
+	Released string `json:"released,omitempty"`
 
 	// IsPending means that earlier rows lack their cells until a rewrite has ended.
 	IsPending bool `json:"pending,omitempty"`
@@ -45,7 +49,11 @@ type Column struct {
 	// the field, and only a repair retires this column.
 	Into      int  `json:"into,omitempty"`
 	IsRetired bool `json:"retired,omitempty"`
+	// Strays are the exceptions to Into, whose cells a rewrite moves to their own fields' columns.
+	Strays []Stray `json:"strays,omitempty"`
 
+	// wasUnclaimed means that only 0.8.0 had filled the column when the mapping was restored.
+	wasUnclaimed bool
 	// isNew means that no row has the column yet, so it can change freely.
 	isNew bool
 	// isRenamed means that the schema which is being bound has renamed the field of an export.
@@ -59,7 +67,9 @@ var leafKinds = []shape.Kind{
 
 // isValid checks a stored column.
 func (c *Column) isValid(families int) bool {
-	if c == nil || slices.ContainsFunc(c.Sources, func(s *Source) bool { return !s.isValid(families) }) {
+	if c == nil || slices.ContainsFunc(c.Sources, func(s *Source) bool { return !s.isValid(families) }) ||
+		slices.ContainsFunc(c.Enums, func(e *Enum) bool { return !e.isValid(families) }) ||
+		slices.ContainsFunc(c.Strays, func(s Stray) bool { return !s.isValid(families) }) {
 		return false
 	}
 	switch c.Kind {

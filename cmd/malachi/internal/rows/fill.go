@@ -95,17 +95,18 @@ func (f *Filler) findVersion(id schema.ID, fields []any) *versionFiller {
 		clear(f.versions)
 	}
 	v := f.mapping.newVersionFiller(family, id)
-	v.needsPending, f.versions[name] = !f.repairs, v
+	v.needsPending, v.repairs, f.versions[name] = !f.repairs, f.repairs, v
 	return v
 }
 
 // versionFiller fills the cells of the rows of one version.
 type versionFiller struct {
 	mapping *Mapping
-	family  int // -1 if it is unknown
-	id      schema.ID
+	origin
 	// needsPending leaves the other columns alone, in which another engine may have set null.
 	needsPending bool
+	// repairs is that of the Filler.
+	repairs bool
 	// checksText compares the cells with the JSON, for a repair.
 	checksText bool
 	// omitsAdded is set for a row that its defaults would make too large.
@@ -141,12 +142,14 @@ type addedField struct {
 	position int
 	source   *Source
 	absent   any
+	// isDeclared means that the version has the field after all, but 0.8.0 ignored its default.
+	isDeclared bool
 }
 
 func (m *Mapping) newVersionFiller(family int, id schema.ID) *versionFiller {
 	return &versionFiller{
-		mapping: m, family: family, id: id, plans: map[recordType][]addedField{}, bindings: map[*Column]*binding{},
-		wrapper: m.findWrapper(family, id),
+		mapping: m, origin: origin{family, id}, plans: map[recordType][]addedField{},
+		bindings: map[*Column]*binding{}, wrapper: m.findWrapper(family, id),
 	}
 }
 
@@ -199,7 +202,9 @@ func (v *versionFiller) fill(c *Column, cell any, json jsontext.Value, isDue boo
 		cell = v.recoverCell(c, json)
 		v.hasChanged = v.hasChanged || cell != nil
 		return cell, cell != nil
-	case !isNested || (c.findLeaf().Kind != shape.Record && !v.checksText):
+	case cell != nil && v.repairs && c.findEnum(v.family) != nil:
+		return v.nameNumber(c, cell)
+	case !isNested || (c.findLeaf().Kind != shape.Record && !v.repairs):
 		return cell, false
 	case c.Kind == shape.Record:
 		return v.fillRecord(c, cells, json, isDue)
@@ -250,7 +255,8 @@ func (v *versionFiller) fillRecord(c *Column, cells []any, json jsontext.Value, 
 	added := v.planRecord(c, out.cells)
 	for _, a := range added {
 		field := c.Fields[a.position]
-		if out.get(a.position) != nil || !(isDue || field.IsPending) {
+		hasMember := a.isDeclared && members[a.source.Field] != nil
+		if out.get(a.position) != nil || !(isDue || field.IsPending) || hasMember {
 			continue
 		}
 		cell, size := a.absent, len(a.source.Default)
@@ -298,9 +304,9 @@ func (v *versionFiller) moveRetired(c *Column, out *editor, members map[string]j
 		if !field.IsRetired || out.get(i) == nil {
 			continue
 		}
-		position := field.Into - 1
+		position := v.findDestination(c, field)
 		cell, _ := v.fill(field, out.get(i), members[field.Field], isDue)
-		converted, isExact := convertCell(cell, field, c.Fields[position])
+		converted, isExact := v.convertCell(cell, field, c.Fields[position])
 		if converted == nil {
 			v.hasLost, v.lost = true, field.Field
 		}
@@ -312,6 +318,19 @@ func (v *versionFiller) moveRetired(c *Column, out *editor, members map[string]j
 		out.set(i, nil)
 		v.isInexact = v.isInexact || !isExact
 	}
+}
+
+// findDestination returns the position of the column that takes the cell of a retired one.
+func (v *versionFiller) findDestination(record, retired *Column) int {
+	for _, stray := range retired.Strays {
+		if stray.Family != v.family || stray.Version != v.id {
+			continue
+		}
+		if owner := v.mapping.findOwner(record, stray); owner >= 0 {
+			return owner
+		}
+	}
+	return retired.Into - 1
 }
 
 // planRecord returns the fields that later versions have added to the type of a record.
@@ -334,11 +353,14 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 		name = known[0]
 	}
 	for i, field := range c.Fields {
-		s := v.findLacking(field, name)
+		s, isDeclared := v.findLacking(field, name), false
+		if s == nil && v.repairs {
+			s, isDeclared = v.findOwnDefault(field), true
+		}
 		if s == nil {
 			continue
 		}
-		a := addedField{position: i, source: s}
+		a := addedField{position: i, source: s, isDeclared: isDeclared}
 		if s.Default != "" {
 			a.absent = readWhole(v.bindStored(field), s.Default)
 		}

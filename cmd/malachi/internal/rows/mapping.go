@@ -95,6 +95,8 @@ type Source struct {
 	// Default is the JSON of the cell in the versions before Since that lack the field.
 	Default string `json:"default,omitempty"`
 
+	// ownDefaults has the JSON that 0.8.0 has stored as null, by the version that declares it.
+	ownDefaults map[schema.ID]string
 	// isNew means that no row has the field yet.
 	isNew bool
 }
@@ -106,7 +108,11 @@ func (s *Source) isValid(families int) bool { return s != nil && s.Family >= 0 &
 func RestoreMapping(format Format, columns []*Column, families []*Family) (_ *Mapping, ok bool) {
 	m := &Mapping{Families: families, format: format, root: Column{Kind: shape.Record, Fields: columns}}
 	isDamaged := func(f *Family) bool { return f == nil || len(f.Names) == 0 }
-	return m, !slices.ContainsFunc(families, isDamaged) && m.root.hasValidFields(len(families))
+	if slices.ContainsFunc(families, isDamaged) || !m.root.hasValidFields(len(families)) {
+		return m, false
+	}
+	m.markReleased()
+	return m, true
 }
 
 // Columns returns the columns of the values' fields so far.

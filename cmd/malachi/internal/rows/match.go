@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
@@ -236,6 +237,9 @@ func (m *matcher) joinNamesake(position int, f *shape.Field, path string) int {
 			!other.takes(c) {
 			continue
 		}
+		if e := c.findLeaf().findEnum(m.family); e != nil && other.findLeaf().Kind == shape.String {
+			other.findLeaf().Enums = append(other.findLeaf().Enums, copyType(c).findLeaf().findEnum(m.family))
+		}
 		for _, s := range c.withType(other).Sources {
 			other.Sources, m.byKey[s.key()] = append(other.Sources, s), append(m.byKey[s.key()], i)
 		}
@@ -293,15 +297,18 @@ func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent an
 		}
 	}
 	m.addAliases(position, f)
-	if isAdded && m.hasEarlierRows && m.mode != claimsOnly {
-		m.fillEarlierRows(c, s, bound.path)
+	if m.past == hasReleasedRows && absent != nil && versions.Type == schema.JSON && m.format == Iceberg {
+		m.noteOwnDefault(s, f, bound.path)
+	}
+	if isAdded && m.mode != claimsOnly {
+		m.fillStoredRows(c, s, bound.path)
 	}
 	return absent
 }
 
 func (m *matcher) addSource(position int, s *Source) *Source {
 	c := m.record.Fields[position]
-	s.Family, s.Record, s.isNew = m.family, m.typeName, m.mode != claimsOnly && !c.isUnclaimed()
+	s.Family, s.Record, s.isNew = m.family, m.typeName, m.past != hasReleasedRows || c.Released == ""
 	c.Sources, m.byKey[s.key()] = append(c.Sources, s), append(m.byKey[s.key()], position)
 	return s
 }
@@ -336,12 +343,14 @@ func (m *matcher) isFormerNameKnown(name string, position int) bool {
 	})
 }
 
-// fillEarlierRows starts a rewrite if an added field is not null in them.
-func (m *matcher) fillEarlierRows(c *Column, added *Source, path string) {
+// fillStoredRows starts a rewrite if an added field is not null in them.
+func (m *matcher) fillStoredRows(c *Column, added *Source, path string) {
+	// The rows of a later version can have the member too. A new export would stop again for them.
+	fillsLaterRows := m.format == Iceberg && !m.record.isNew
 	switch {
-	case added.Default != "":
+	case m.hasEarlierRows && added.Default != "":
 		m.rewrite("adds the field %q with a default", path)
-	case m.versions().HasUndeclared:
+	case (m.hasEarlierRows || fillsLaterRows) && m.versions().HasUndeclared:
 		m.rewrite("adds the field %q, which earlier records can have as an undeclared member", path)
 	default:
 		return

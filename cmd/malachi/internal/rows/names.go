@@ -100,7 +100,7 @@ func (b *binder) nameColumns() {
 				if c.Name != "" || c.IsRetired || judgeName(name, c.Field) < wanted {
 					continue
 				}
-				if usurper := b.findUsurper(holders, c); usurper != nil {
+				if usurper := b.findUsurper(holders, c); usurper != nil && b.canTakeName(usurper) {
 					b.takeName(usurper, prefix, c.Field)
 					delete(holders, foldCase(name))
 				}
@@ -126,13 +126,16 @@ func (b *binder) clearContestedNames(record *Column, prefix string) {
 		if !c.isRenamed {
 			continue
 		}
-		if usurper := b.findUsurper(holders, c); usurper != nil && !usurper.isRemoved() {
+		if usurper := b.findUsurper(holders, c); usurper != nil && !usurper.isRemoved() && b.canTakeName(usurper) {
 			b.takeName(usurper, prefix, c.Field)
 			c.Name = ""
 		}
 		c.isRenamed = false
 	}
 }
+
+// canTakeName is false if an export would stop for a family without rows, as every new one would.
+func (b *binder) canTakeName(c *Column) bool { return c.isNew || b.past != hasNoRows }
 
 // takeName leaves a column without a name.
 func (b *binder) takeName(c *Column, prefix, forField string) {

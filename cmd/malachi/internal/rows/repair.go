@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"encoding/json/jsontext"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -35,7 +36,8 @@ func (m *Mapping) FindTypeColumn() string {
 }
 
 // Learn matches the columns with a schema that stored rows have. typeName is their value in the
-// column of FindTypeColumn. After an error, Err says whether the schema can still come.
+// column of FindTypeColumn. After an error, Err says whether the schema can still come. ListFaults
+// must follow, and the converter must make no rows.
 func (c *Converter) Learn(id schema.ID, typeName string) error {
 	s, err := c.decoder.FindSchema(id)
 	if err != nil {
@@ -45,11 +47,13 @@ func (c *Converter) Learn(id schema.ID, typeName string) error {
 	if s.Type == schema.Protobuf {
 		message = cmp.Or(typeName, schema.NameType(s.Schema, nil))
 	}
-	c.bind(s, message)
+	c.isLearning = true
+	c.bind(c.wrapBranches(s), message)
 	return c.Err()
 }
 
-// ListFaults describes the columns that need a repair, after Learn for the schemas of all rows.
+// ListFaults describes the columns that need a repair, after Learn for the schemas of all rows. It
+// starts a rewrite of the cells that later rows must not be mixed with.
 func (m *Mapping) ListFaults(schemas []schema.ID) (faults []string) {
 	m.linkUnclaimed()
 	m.root.visitRecords("", func(record *Column, prefix string) {
@@ -68,13 +72,17 @@ func (m *Mapping) ListFaults(schemas []schema.ID) (faults []string) {
 			}
 		}
 	})
-	return faults
+	released, _ := m.followReleased(schemas)
+	return append(faults, released...)
 }
 
-// lacksDefault reports whether one of the schemas has a record without a field that has a default.
+// lacksDefault reports whether the rows of one of the schemas can have null instead of a default.
 func (m *Mapping) lacksDefault(record, c *Column, schemas []schema.ID) bool {
 	return slices.ContainsFunc(c.Sources, func(added *Source) bool {
 		family := m.Families[added.Family]
+		if slices.ContainsFunc(schemas, func(id schema.ID) bool { return added.ownDefaults[id] != "" }) {
+			return true
+		}
 		return added.Default != "" && slices.ContainsFunc(schemas, func(id schema.ID) bool {
 			hasRecord := func(other *Column) bool {
 				return family.hasField(other.listSources(added.Family, added.Record), id)
@@ -83,6 +91,45 @@ func (m *Mapping) lacksDefault(record, c *Column, schemas []schema.ID) bool {
 				family.findAddition(c.listSources(added.Family, added.Record), id) == added
 		})
 	})
+}
+
+// noteOwnDefault lets a repair fill the cells of a JSON member that 0.8.0 has left null because it
+// was absent.
+func (m *matcher) noteOwnDefault(s *Source, f *shape.Field, path string) {
+	if _, isNoted := s.ownDefaults[m.id]; isNoted || f.IsRequired {
+		return
+	}
+	if s.ownDefaults == nil {
+		s.ownDefaults = map[schema.ID]string{}
+	}
+	s.ownDefaults[m.id] = f.Default()
+	if !f.RefusesNull {
+		s.ownDefaults[m.id] = ""
+		m.say("warning: in the rows that 0.8.0 has written for schema %d, a null in the field %q can also stand for "+
+			"its default, and stays null: to get the default, write a new table from the topic", m.id, path)
+	}
+}
+
+// findOwnDefault returns a source with the default that the version itself gives a column, or nil.
+func (v *versionFiller) findOwnDefault(c *Column) *Source {
+	for _, s := range c.Sources {
+		if text := s.ownDefaults[v.id]; text != "" && s.Family == v.family && c.Into == 0 {
+			return &Source{Field: s.Field, Default: text}
+		}
+	}
+	return nil
+}
+
+// nameNumber replaces a number in an enum's cell with the symbol that a later version has added.
+func (v *versionFiller) nameNumber(c *Column, cell any) (_ any, hasChanged bool) {
+	e := c.findEnum(v.family)
+	text, _ := cell.(string)
+	// The cells of a retired column with Released are translated when they move.
+	if _, isSymbol := e.findNumber(text, v.id); isSymbol || len(e.Released) > 0 {
+		return cell, false
+	}
+	symbol := e.translate(text, nil, v.id)
+	return symbol, symbol != text
 }
 
 // linkUnclaimed takes the columns of one name for one field, if their schemas are not available.
@@ -113,7 +160,7 @@ func (m *Mapping) PrepareRepair(say func(format string, args ...any)) *Filler {
 		}
 		holders := m.listHolders(record)
 		for _, c := range record.Fields {
-			if !c.IsRetired && m.findUsurper(holders, c) != nil {
+			if !c.IsRetired && (m.findUsurper(holders, c) != nil || m.hasNeedlessNumber(holders, c)) {
 				c.Name = ""
 			}
 		}
@@ -124,11 +171,24 @@ func (m *Mapping) PrepareRepair(say func(format string, args ...any)) *Filler {
 	return f
 }
 
+// hasNeedlessNumber reports whether a column has a numbered name, although its field's is free.
+func (m *Mapping) hasNeedlessNumber(holders map[string]*Column, c *Column) bool {
+	name := m.adaptName(c.Field)
+	_, isTaken := holders[foldCase(name)]
+	number, hasPrefix := strings.CutPrefix(c.Name, name+"_")
+	return !isTaken && hasPrefix && strings.Trim(number, "0123456789") == ""
+}
+
 // mergeDuplicate retires a duplicate. The field's first column stays if it takes the cells of both.
 func (m *Mapping) mergeDuplicate(record *Column, position, duplicate int) {
 	c, other := record.Fields[position], record.Fields[duplicate]
 	other.IsRetired = true
-	if wider := widen(c, other); wider != c {
+	for _, earlier := range record.Fields {
+		if earlier.Into == duplicate+1 {
+			earlier.Into = position + 1
+		}
+	}
+	if wider := m.widenFor(c, other); wider != c {
 		c = c.withType(wider)
 		m.retire(record, position, c)
 	}
@@ -148,6 +208,9 @@ func (m *Mapping) mergeFields(record, other *Column) {
 		return
 	}
 	for _, field := range other.Fields {
+		if field.IsRetired { // its cells move within other first
+			continue
+		}
 		position := record.findCounterpart(field)
 		if position < 0 {
 			added := field.withType(field)
@@ -156,7 +219,7 @@ func (m *Mapping) mergeFields(record, other *Column) {
 			continue
 		}
 		c := record.Fields[position]
-		if wider := widen(c, field); wider != c {
+		if wider := m.widenFor(c, field); wider != c {
 			c = c.withType(wider)
 			m.retire(record, position, c)
 		}
@@ -171,9 +234,16 @@ func (m *Mapping) mergeSources(c, other *Column) {
 		i := slices.IndexFunc(c.Sources, later.hasKeyOf)
 		if i < 0 {
 			c.Sources = append(c.Sources, later)
-		} else if s := c.Sources[i]; later.Since == 0 || m.Families[s.Family].precedes(s.Since, later.Since) {
+			continue
+		}
+		s := c.Sources[i]
+		if later.Since == 0 || m.Families[s.Family].precedes(s.Since, later.Since) {
 			s.Field, s.Until = later.Field, later.Until
 		}
+		if s.ownDefaults == nil {
+			s.ownDefaults = map[schema.ID]string{}
+		}
+		maps.Copy(s.ownDefaults, later.ownDefaults)
 	}
 	if name := c.findNewestName(); name != c.Field {
 		c.Field, c.Name = name, ""

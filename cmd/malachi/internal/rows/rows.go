@@ -49,6 +49,10 @@ type Converter struct {
 	bound   map[variant]*boundType
 	// hasChanged is set while a schema is bound.
 	hasChanged bool
+	// past is that of the family whose version is being adopted.
+	past past
+	// isLearning means that the schemas are those of a table's stored rows.
+	isLearning bool
 	err        error
 }
 
@@ -195,6 +199,7 @@ func NewMisfitWarner(say func(format string, args ...any)) func(field string) {
 // readFields returns the cells of a decoded value. r then says whether they hold all of it.
 func (c *Converter) readFields(r *cellReader, record *client.Record, json []byte) (cells []any) {
 	payload, s, err := c.decoder.ResolveValue(record)
+	s = c.wrapBranches(s)
 	if f, ok := s.Schema.(shape.Flattener); ok && err == nil {
 		json, err = f.Flatten(payload, json)
 	}

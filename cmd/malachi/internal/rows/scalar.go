@@ -59,6 +59,8 @@ func parseScalar(b *binding, text string, kind jsontext.Kind) any {
 
 func parseText(b *binding, text string) any {
 	switch {
+	case b.enum != nil:
+		return b.enum.translate(text, b.declared, 0)
 	case b.column.Kind == shape.String:
 		return text
 	case b.kind != shape.Bytes:

@@ -4,6 +4,7 @@ package rows
 
 import (
 	"cmp"
+	"fmt"
 	"iter"
 	"slices"
 
@@ -128,8 +129,11 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 	}
 	position := slices.Index(h.ids, v.ID)
 	earlier, later := h.ids[:max(position, 0)], h.ids[position+1:] // a deleted version comes first
-	if isFirst && slices.ContainsFunc(c.root.Fields, (*Column).isUnclaimed) {
+	if isFirst && c.mayHaveReleasedRows(f, v, h, earlier) {
+		c.past = hasReleasedRows
 		adoptEach(slices.All(earlier), claimsOnly) // 0.8.0 did not store which versions it has seen
+	} else if isFirst && c.format != Iceberg {
+		c.past = hasNoRows
 	}
 	// The versions between have no records, but their aliases can be the only link between two
 	// names.
@@ -143,15 +147,33 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 	}
 	f.add(v, h)
 	c.runBinder(v, family, adoptsAll)
+	if c.past == hasReleasedRows && !c.isLearning {
+		c.followReleasedFamily(f, v.ID)
+	}
 	// An export starts with the columns that later records will need, so that it need not stop.
 	if isFirst && c.format != Iceberg && !c.hasRowsOf(family) {
+		c.past = hasNoRows
 		adoptEach(slices.All(later), adoptsAll)
-		adoptEach(slices.Backward(earlier), widensOnly)
+		how := widensOnly
+		if v.Type == schema.JSON && !hasFields(v.declared) { // its objects can have the earlier fields
+			how = adoptsAll
+		}
+		adoptEach(slices.Backward(earlier), how)
 	}
 	c.root.visitRecords("", func(record *Column, _ string) {
 		record.dropFields(func(f *Column) bool { return f.IsRetired && f.isNew })
 	})
+	c.past = hasRows
 	return family
+}
+
+// followReleasedFamily assumes that 0.8.0 has written rows of all versions so far.
+func (c *Converter) followReleasedFamily(f *Family, id schema.ID) {
+	faults, hasRetired := c.followReleased(f.Schemas)
+	c.hasChanged = c.hasChanged || hasRetired
+	if hasRetired && c.format != Iceberg {
+		c.err = cmp.Or(c.err, fmt.Errorf("schema %d renames symbols, so %s, and %w", id, faults[0], ErrFilesOutdated))
+	}
 }
 
 // adoptOtherMessages lets the other known messages of a Protobuf file follow its version. Their
@@ -189,7 +211,7 @@ func (c *Converter) findRelative(f *Family, h history, id schema.ID, message str
 	if err != nil { // an outage has also stopped the decoder
 		return nil
 	}
-	v := describeVersion(s, message)
+	v := describeVersion(c.wrapBranches(s), message)
 	if v == nil {
 		return nil
 	}
@@ -220,7 +242,10 @@ func (f *Family) add(v *version, h history) {
 }
 
 func (c *Converter) runBinder(v *version, family int, how mode) *binding {
-	b := binder{Mapping: c.Mapping, id: v.ID, family: family, mode: how, say: c.say}
+	b := binder{Mapping: c.Mapping, id: v.ID, family: family, mode: how, past: c.past, say: c.say}
+	if c.isLearning {
+		b.past = hasReleasedRows
+	}
 	bound := b.bindValue(v.declared)
 	c.hasChanged, c.err = c.hasChanged || b.hasChanged, cmp.Or(c.err, b.err)
 	return bound

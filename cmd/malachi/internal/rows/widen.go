@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
@@ -115,11 +116,11 @@ func isPromotion(from, to *Column) bool {
 func (c *Column) withType(t *Column) *Column {
 	next := copyType(t)
 	next.Name, next.Field, next.IsTypeName = c.Name, c.Field, c.IsTypeName
-	next.Into, next.isNew = c.Into, c.isNew
+	next.Released, next.Into, next.isNew = c.Released, c.Into, c.isNew
 	for _, s := range c.Sources {
 		copied := *s
 		if s.Default != "" {
-			cell, _ := convertCell(readStored(c, s.Default), c, next)
+			cell, _ := origin{s.Family, s.Since}.convertCell(readStored(c, s.Default), c, next)
 			copied.Default = formatDefault(next, cell)
 		}
 		next.Sources = append(next.Sources, &copied)
@@ -132,6 +133,11 @@ func copyType(c *Column) *Column {
 	copied := &Column{Kind: c.Kind, Scale: c.Scale, PerSecond: c.PerSecond, IsEmpty: c.IsEmpty, IsText: c.IsText}
 	if c.Items != nil {
 		copied.Items = copyType(c.Items)
+	}
+	for _, e := range c.Enums {
+		next := *e
+		next.Unnamed = slices.Clone(e.Unnamed)
+		copied.Enums = append(copied.Enums, &next)
 	}
 	for _, f := range c.Fields {
 		field := f.withType(f)
@@ -155,9 +161,15 @@ func (m *Mapping) retire(record *Column, position int, successor *Column) {
 
 func (m *Mapping) makePending(c *Column) { c.IsPending, m.hasNewRewrite = true, true }
 
+// origin is the version of the row that a cell is in. Its family is -1 if it is unknown.
+type origin struct {
+	family int
+	id     schema.ID
+}
+
 // convertCell returns a cell for a column that takes its own. It is not exact if it was rounded, or
 // is out of the new column's range.
-func convertCell(cell any, from, to *Column) (_ any, isExact bool) {
+func (o origin) convertCell(cell any, from, to *Column) (_ any, isExact bool) {
 	switch {
 	case cell == nil:
 		return nil, true
@@ -167,16 +179,19 @@ func convertCell(cell any, from, to *Column) (_ any, isExact bool) {
 		if from.isImplicitZero(cell) {
 			return []any{}, true
 		}
-		item, isExact := convertCell(cell, from, to.Items)
+		item, isExact := o.convertCell(cell, from, to.Items)
 		return []any{item}, isExact
 	case to.Items != nil:
-		return convertItems(cell.([]any), from, to)
+		return o.convertItems(cell.([]any), from, to)
 	case to.Kind == shape.Record:
 		cells, _ := cell.([]any) // that of an empty record is JSON
-		return convertFields(cells, from, to)
+		return o.convertFields(cells, from, to)
 	}
 	r := cellReader{in: newJSONDecoder(appendCell(nil, from, cell, byField))}
 	converted := r.read(&binding{column: to, kind: from.Kind})
+	if text, isText := converted.(string); isText && to.findEnum(o.family) != nil {
+		converted = to.findEnum(o.family).translate(text, from.findEnum(o.family), o.id)
+	}
 	return converted, !r.isRounded && !r.hasMisfit
 }
 
@@ -186,18 +201,18 @@ func (c *Column) isImplicitZero(cell any) bool {
 	return slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Number != 0 && s.Default == text })
 }
 
-func convertItems(cells []any, from, to *Column) (_ []any, isExact bool) {
+func (o origin) convertItems(cells []any, from, to *Column) (_ []any, isExact bool) {
 	converted, isExact := slices.Clone(cells), true
 	for i, cell := range cells {
 		if isKey := to.Kind == shape.Map && i%2 == 0; !isKey {
-			item, ok := convertCell(cell, from.Items, to.Items)
+			item, ok := o.convertCell(cell, from.Items, to.Items)
 			converted[i], isExact = item, isExact && ok
 		}
 	}
 	return converted, isExact
 }
 
-func convertFields(cells []any, from, to *Column) (_ []any, isExact bool) {
+func (o origin) convertFields(cells []any, from, to *Column) (_ []any, isExact bool) {
 	converted, isExact := make([]any, len(to.Fields)), true
 	for i, f := range from.Fields {
 		if i >= len(cells) || cells[i] == nil {
@@ -208,7 +223,7 @@ func convertFields(cells []any, from, to *Column) (_ []any, isExact bool) {
 			isExact = false
 			continue
 		}
-		cell, ok := convertCell(cells[i], f, to.Fields[position])
+		cell, ok := o.convertCell(cells[i], f, to.Fields[position])
 		converted[position], isExact = cell, isExact && ok
 	}
 	return converted, isExact
