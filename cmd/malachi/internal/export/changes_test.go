@@ -288,3 +288,16 @@ func TestExportKeepsTheFieldsOfARecordThatJoinsAUnion(t *testing.T) {
 		}
 	}
 }
+
+func TestNewExportLeavesARemovedFieldsNameToTheFirstType(t *testing.T) {
+	var all schemas
+	const second = ` message B { string x = 1; }`
+	records := slices.Concat(
+		all.encode(t, schema.Protobuf, protoFile(`message A { int32 x = 1; int32 n = 2; }`+second), `{"x":1}`),
+		all.encode(t, schema.Protobuf, protoFile(second+` message A { int32 n = 2; }`), `{"x":"b"}`))
+	bucket := memstore.New(memstore.Config{})
+	check(t, exportSubject(t, bucket, &all, records))
+	if got := readFieldCells(t, bucket); !strings.HasPrefix(got, `"x":1`) || !strings.HasSuffix(got, `"x_2":"b"`) {
+		t.Errorf("got %s, want the second type's field in x_2", got)
+	}
+}

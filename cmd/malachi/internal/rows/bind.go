@@ -187,8 +187,8 @@ func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
 	if timeLayouts[c.Kind] != "" {
 		c.PerSecond = cmp.Or(c.PerSecond, t.PerSecond) // 0.8.0 did not store it
 	}
-	isText := t.Kind == shape.String && t.Symbols == nil
-	if e := c.findEnum(b.family); e != nil && e.Released == nil && !isText {
+	isPlainString := t.Kind == shape.String && t.Symbols == nil
+	if e := c.findEnum(b.family); e != nil && e.Released == nil && !isPlainString {
 		out.enum, out.declared = e, &Enum{Symbols: t.Symbols}
 	}
 	switch {
@@ -294,7 +294,9 @@ func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, 
 	c := m.record.Fields[position]
 	want := m.sketchFor(c, declared)
 	m.limitSymbols(c, want, path)
-	if wider := widen(c, want); wider != c && m.past == hasNoRows && !c.isNew && !isPromotion(c, wider) {
+	// Every new export would stop again if a second family widened the column of the first.
+	hasOnlyOthersRows := m.past == hasNoRows && !c.isNew
+	if wider := widen(c, want); wider != c && hasOnlyOthersRows && !isPromotion(c, wider) {
 		if m.mode != adoptsAll {
 			return nil
 		}

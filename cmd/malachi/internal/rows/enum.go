@@ -116,12 +116,12 @@ func (e *Enum) translate(text string, from *Enum, id schema.ID) string {
 // mergeSymbols returns the newest symbol of each number. A removed number keeps its symbol, unless
 // another number has taken that.
 func mergeSymbols(older, newer map[int32]string) map[int32]string {
-	merged, isTaken := maps.Clone(newer), invertSymbols(newer)
+	merged, numbers := maps.Clone(newer), invertSymbols(newer)
 	for number, symbol := range older {
 		if _, isNamed := newer[number]; isNamed {
 			continue
 		}
-		if _, isTaken := isTaken[symbol]; isTaken {
+		if _, isTaken := numbers[symbol]; isTaken {
 			symbol = strconv.Itoa(int(number))
 		}
 		merged[number] = symbol
