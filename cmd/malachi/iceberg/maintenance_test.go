@@ -154,9 +154,9 @@ func TestErasuresSurviveSparkBetweenAllSteps(t *testing.T) {
 	spark.run("ALTER TABLE lake.people DROP TAG audit")
 	f.syncOnce("people") // expires the tag's snapshot, but deletes no file
 	spark.maintain(directory)
-	spark.run("CALL lake.system.compute_table_stats(table => 'people', columns => array('_key'))")
+	spark.run("CALL lake.system.compute_partition_stats(table => 'people')")
 	f.want(exit.OK, "completed 2 erasures", "sync", "people", "--to", f.lake)
-	if left, err := filepath.Glob(filepath.Join(directory, "metadata", "*.stats")); err != nil || len(left) > 0 {
+	if left, err := filepath.Glob(filepath.Join(directory, "metadata", "*stats*")); err != nil || len(left) > 0 {
 		t.Errorf("got the statistics %v and %v, want none", left, err)
 	}
 

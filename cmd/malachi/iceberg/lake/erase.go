@@ -78,19 +78,6 @@ func (t *Table) erase(ctx context.Context, deadline time.Time, settled int64, pr
 	return t.purge(ctx, purge, progress)
 }
 
-// checkWitnesses turns the purges into a gap if a rollback has brought their rows back. The later
-// commits of the call fail if anyone changes the main branch after this check.
-func (t *Table) checkWitnesses(ctx context.Context) error {
-	returned, err := t.findWitnesses(ctx, t.State.Erasures.Witnesses)
-	if err != nil || len(returned) == 0 {
-		return err
-	}
-	a := t.Begin()
-	a.operation = table.OpReplace
-	a.State.AbandonPurges()
-	return a.Commit(ctx)
-}
-
 // continuePass returns the pass for the start of a list. A pass keeps to the erasures that it began
 // with, so that a stream of markers cannot restart it.
 func (t *Table) continuePass(list []ledger.Erasure, missing int64) *pass {
@@ -107,7 +94,7 @@ func (t *Table) continuePass(list []ledger.Erasure, missing int64) *pass {
 	set, _ := ledger.NewErasureSet(list) // readErasures has checked them
 	t.pass = &pass{
 		table: t, id: t.current.TableUUID(), erasures: list, set: set, missing: missing,
-		total: t.State.Erasures.Total(), began: t.findPosition(),
+		total: t.State.Erasures.Total(), began: t.State.Cursor,
 		holds: map[string]bool{}, erasedRow: map[string]int64{},
 	}
 	return t.pass

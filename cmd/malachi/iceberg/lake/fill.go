@@ -4,6 +4,10 @@ package lake
 
 import (
 	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -12,8 +16,12 @@ import (
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
 
+	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 )
+
+// ErrBranchNeedsColumn holds back a rewrite or a repair. It is a ledger.ErrUnfit.
+var ErrBranchNeedsColumn = fmt.Errorf("%w", ledger.ErrUnfit)
 
 // filledFiles remembers the data files that need no rewrite. It is only a cache: a file's rows show
 // what they need, so other engines can compact the table meanwhile.
@@ -49,8 +57,27 @@ func (t *Table) beginFill(ctx context.Context, m *rows.Mapping, of *rows.Filler)
 	if f.State.RewriteAfter == 0 || m.HasNewRewrite() {
 		f.State.RewriteAfter = t.findSequence()
 	}
-	f.batch, f.fields, err = r.mapLayout(m.Layout())
-	return f, err
+	if f.batch, f.fields, err = r.mapLayout(m.Layout()); err != nil {
+		return nil, err
+	}
+	return f, f.checkBranches()
+}
+
+// checkBranches refuses to drop a column while the table has a second branch. A branch is read with
+// the current schema, but only the main branch is rewritten, so its cells would be null (INV-I4).
+func (f *filler) checkBranches() error {
+	fields, err := iceberg.IndexByID(f.schema)
+	isRetired := func(field iceberg.NestedField) bool { return strings.HasPrefix(field.Name, retiredPrefix) }
+	if err != nil || !slices.ContainsFunc(slices.Collect(maps.Values(fields)), isRetired) {
+		return err
+	}
+	for name, ref := range f.base.Refs() {
+		if ref.SnapshotRefType == table.BranchRef && name != table.MainBranch {
+			return fmt.Errorf("a column must be replaced, and would be null in the branch %q: drop that branch, "+
+				"and keep its rows with a tag if you need them: %w", name, ErrBranchNeedsColumn)
+		}
+	}
+	return nil
 }
 
 // Rewrite fills the pending columns until about the deadline. The commit that gives them their

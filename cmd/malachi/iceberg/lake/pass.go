@@ -24,9 +24,9 @@ type pass struct {
 	erasures []ledger.Erasure
 	set      *ledger.ErasureSet
 	missing  int64
-	// total and began are the table's number of erasures and its position at that time.
+	// total and began are the table's number of erasures and its cursor at that time.
 	total int64
-	began ledger.Position
+	began string
 	// holds says of each file that was examined whether it can have data of an erased row.
 	holds map[string]bool
 	// erasedRow has the `_sequence` of one erased row, for each data file and manifest with any.
@@ -256,22 +256,6 @@ func (p *pass) planPurge(ctx context.Context) (purge ledger.Purge, isKnown bool,
 	purge = ledger.NewPurge(lineage, holding)
 	purge.Count, purge.AwaitsCatalog = int64(len(p.erasures)), t.isMaintainedByCatalog()
 	return purge, true, nil
-}
-
-// chooseWitnesses follows planPurge.
-func (p *pass) chooseWitnesses(ctx context.Context) ([]ledger.Witness, error) {
-	t, erased := p.table, map[int64][]int64{}
-	for _, s := range t.current.Snapshots() {
-		for _, m := range t.index.manifests[s.SnapshotID] {
-			if row, hasRow := p.erasedRow[m.FilePath()]; hasRow {
-				erased[s.SequenceNumber] = append(erased[s.SequenceNumber], row)
-			}
-		}
-	}
-	chosen := ledger.ChooseWitnesses(erased)
-	// A row proves nothing if it has stayed, because another engine has changed its key.
-	hasStayed, err := t.findWitnesses(ctx, chosen)
-	return slices.DeleteFunc(chosen, func(w ledger.Witness) bool { return hasStayed[w.Row] }), err
 }
 
 // examineManifest notes whether a manifest, or a file in it, can have data of an erased row, unless

@@ -37,8 +37,14 @@ func (t *Table) purge(ctx context.Context, last ledger.Purge, progress *Progress
 // completePurges ends the first n purges, unless a file is left. Its commit fails if anyone has
 // changed the main branch since the snapshots were examined.
 func (t *Table) completePurges(ctx context.Context, n int, progress *Progress) error {
-	if err := t.removeStatistics(ctx); err != nil {
+	outside, err := t.removeStatistics(ctx)
+	if err != nil {
 		return err
+	}
+	if outside != "" {
+		progress.Obstacle = fmt.Sprintf("the statistics file %s is outside the table's location: delete it, and "+
+			"drop the table's statistics", outside)
+		return nil
 	}
 	if t.isMaintainedByCatalog() {
 		progress.Note = "the catalog deletes the replaced files, after the time that its settings give"

@@ -77,7 +77,7 @@ func (t *Table) surveyFile(ctx context.Context, f iceberg.DataFile, typeColumn s
 		if err != nil {
 			return err
 		}
-		column := func(name string) arrow.Array { return batch.Column(batch.Schema().FieldIndices(name)[0]) }
+		column := func(name string) arrow.Array { return findColumn(batch, name) }
 		ids, problems := column(rows.SchemaIDColumn).(*array.Int64), column(rows.ErrorColumn).(*array.String)
 		sequences := column(rows.SequenceColumn).(*array.Int64)
 		var names *array.String

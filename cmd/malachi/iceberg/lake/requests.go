@@ -26,14 +26,10 @@ func (a *Attempt) RequestErasures(ctx context.Context, erasures []ledger.Erasure
 	t := a.table
 	list, _, err := t.readErasures(ctx) // the state still counts the missing erasures
 	if err == nil {
-		a.State.Erasures.Request(erasures, t.findPosition())
+		a.State.Erasures.Request(erasures, t.State.Cursor)
 		err = a.storeErasures(ctx, append(list, erasures...))
 	}
 	return t.fail(ctx, err)
-}
-
-func (t *Table) findPosition() ledger.Position {
-	return ledger.Position{Cursor: t.State.Cursor, Rows: t.State.Rows}
 }
 
 // LacksErasures reports whether the list of erasures was deleted. They cannot complete until
@@ -43,23 +39,15 @@ func (t *Table) LacksErasures(ctx context.Context) (bool, error) {
 	return missing > 0, t.fail(ctx, err)
 }
 
-// RestoreErasures makes the attempt replace an incomplete list. replay has what the topic has
-// between the state's origin and its cursor. Any other missing erasure becomes a gap.
-func (a *Attempt) RestoreErasures(ctx context.Context, replay *ledger.Replay) error {
-	return a.table.fail(ctx, a.restoreErasures(ctx, replay))
-}
-
-func (a *Attempt) restoreErasures(ctx context.Context, replay *ledger.Replay) error {
+// RestoreErasures makes the attempt replace an incomplete list. markers are the erasures that the
+// topic has between the state's origin and its cursor. Any other missing erasure becomes a gap.
+func (a *Attempt) RestoreErasures(ctx context.Context, markers []ledger.Erasure) error {
 	kept, _, err := a.table.readErasures(ctx)
-	if err != nil {
-		return err
+	if err == nil {
+		a.operation = table.OpReplace
+		err = a.storeErasures(ctx, a.State.RestoreErasures(kept, markers))
 	}
-	sequences, err := a.table.findSequences(ctx, replay.ListSuccessors(), valueOf(a.State.Erasures.Origin).Rows)
-	if err != nil {
-		return err
-	}
-	a.operation = table.OpReplace
-	return a.storeErasures(ctx, a.State.RestoreErasures(kept, replay.PlaceMarkers(sequences, a.State.Rows)))
+	return a.table.fail(ctx, err)
 }
 
 // readErasures returns the list, and how many erasures are missing from it. A damaged file counts

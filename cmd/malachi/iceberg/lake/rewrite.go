@@ -4,12 +4,14 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"math"
 	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/iceberg-go"
 	"github.com/apache/iceberg-go/table"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -66,6 +68,23 @@ func readVersion(ctx context.Context, v *version, tasks []table.FileScanTask, ro
 			yield(nil, context.Cause(ctx))
 		}
 	}
+}
+
+// readSequenceBounds returns the widest bounds if another engine has stored none.
+func (t *Table) readSequenceBounds(f iceberg.DataFile) (lowest, highest int64) {
+	field, _ := t.current.CurrentSchema().FindFieldByName(rows.SequenceColumn)
+	read := func(bounds map[int][]byte, otherwise int64) int64 {
+		literal, err := iceberg.LiteralFromBytes(field.Type, bounds[field.ID])
+		if bound, isInteger := literal.(iceberg.Int64Literal); err == nil && isInteger {
+			return int64(bound)
+		}
+		return otherwise
+	}
+	return read(f.LowerBoundValues(), 0), read(f.UpperBoundValues(), math.MaxInt64)
+}
+
+func findColumn(batch arrow.RecordBatch, name string) arrow.Array {
+	return batch.Column(batch.Schema().FieldIndices(name)[0])
 }
 
 func hasDeletes(task table.FileScanTask) bool {

@@ -68,7 +68,7 @@ func TestErasureSurvivesMaintenanceAfterEachCommit(t *testing.T) {
 	}
 }
 
-func TestRestoredMarkerDependsOnNoClock(t *testing.T) {
+func TestRestoredMarkerDependsOnNoClockAndNoOtherRecord(t *testing.T) {
 	inv.Covers(t, "INV-I2")
 	for _, skew := range []time.Duration{-time.Hour, 0, time.Hour} {
 		simulate(t, func(_ *testing.T, w *world) {
@@ -85,6 +85,7 @@ func TestRestoredMarkerDependsOnNoClock(t *testing.T) {
 			}
 			w.syncOneCommit()
 			w.removeOrphans()
+			w.records[6].Key = []byte("compacted") // only the table has this record of the key
 			check(w.t, w.sync())
 			w.wantErasures(3, 0)
 			w.wantRows("<value 6>; <value 7>", "_value")
@@ -273,6 +274,9 @@ func TestRollbackWhoseHistoryHasExpiredCompletesNoErasure(t *testing.T) {
 		w.maintainAsEngine()
 		check(t, w.sync())
 		w.wantErasures(0, 1)
+		if log := strings.Join(w.log, "\n"); !strings.Contains(log, "rolled the table back") {
+			t.Error("the log does not explain the gap")
+		}
 		check(t, w.eraseByHand(requestKey("anna")))
 		w.wantGone("anna")
 	})
@@ -304,6 +308,20 @@ func TestStatisticsThatAreExtendedDuringAnErasureAreRemoved(t *testing.T) {
 		check(t, w.sync())
 		w.wantErasures(1, 0)
 		w.wantGone("anna")
+	})
+}
+
+func TestStatisticsOutsideTheTableAreNamed(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		check(t, w.sync())
+		w.blockErasure()
+		w.update(table.NewRemoveSnapshotRefUpdate("audit"),
+			table.NewSetPartitionStatisticsUpdate(table.PartitionStatisticsFile{
+				SnapshotID: w.engine().CurrentSnapshot().SnapshotID, StatisticsPath: "s3://elsewhere/table.stats",
+			}))
+		w.wantObstacle("s3://elsewhere/table.stats")
 	})
 }
 

@@ -69,36 +69,44 @@ func (t *Table) deleteFileHasData(ctx context.Context, f iceberg.DataFile) (bool
 	return reader.MetaData().Schema.NumColumns() > iceberg.PositionalDeleteSchema.NumFields(), reader.Close()
 }
 
-// removeStatistics removes all statistics from the table, and deletes their files. An engine can
-// add to earlier statistics, so even those of a snapshot without the erased rows can describe them.
-func (t *Table) removeStatistics(ctx context.Context) error {
-	a := t.Begin()
-	a.operation = table.OpReplace
-	var locations []string
+// listStatistics returns the locations of all statistics files, and the updates that remove them.
+func (t *Table) listStatistics() (locations []string, removals []table.Update) {
 	for f := range t.current.Statistics() {
-		a.updates = append(a.updates, table.NewRemoveStatisticsUpdate(f.SnapshotID))
 		locations = append(locations, f.StatisticsPath)
+		removals = append(removals, table.NewRemoveStatisticsUpdate(f.SnapshotID))
 	}
 	for f := range t.current.PartitionStatistics() {
-		a.updates = append(a.updates, table.NewRemovePartitionStatisticsUpdate(f.SnapshotID))
 		locations = append(locations, f.StatisticsPath)
+		removals = append(removals, table.NewRemovePartitionStatisticsUpdate(f.SnapshotID))
 	}
+	return locations, removals
+}
+
+// removeStatistics removes all statistics from the table, and deletes their files. An engine can
+// add to earlier statistics, so even those of a snapshot without the erased rows can describe them.
+// If a file is outside the table's location, it changes nothing, and returns that file.
+func (t *Table) removeStatistics(ctx context.Context) (outside string, _ error) {
+	locations, removals := t.listStatistics()
 	if len(locations) == 0 {
-		return nil
+		return "", nil
 	}
 	var keys []string
 	for _, location := range locations {
-		if key, isInside := t.current.place.findKey(location); isInside {
-			keys = append(keys, key)
+		key, isInside := t.current.place.findKey(location)
+		if !isInside {
+			return location, nil
 		}
+		keys = append(keys, key)
 	}
+	a := t.Begin()
+	a.operation, a.updates = table.OpReplace, removals
 	if _, err := a.writeJSON(ctx, garbageName, keys); err != nil {
-		return err
+		return "", err
 	}
 	if err := a.Commit(ctx); err != nil || t.isMaintainedByCatalog() {
-		return err
+		return "", err
 	}
-	return t.sweep(ctx)
+	return "", t.sweep(ctx)
 }
 
 // orphanHasData reports whether someone else's file, which no snapshot lists, can have a key or a

@@ -102,17 +102,11 @@ func (s *ErasureSet) IsUnmatched(key []byte) bool {
 
 // follows reports whether the erasure came after a row. A key can be written again afterwards.
 func (e Erasure) follows(r *Row) bool {
-	if e.isOrderedWith(r.Partition) {
+	if e.Partition == nil || r.Partition < 0 || r.Partition == *e.Partition {
 		return r.Sequence < e.Before
 	}
 	// Partitions have no mutual order, so a new record can be read before the marker of another
 	// partition, and an old one after it. Only the time tells them apart.
 	at := e.AppendTime.Truncate(time.Microsecond) // as in a row
 	return r.AppendTime.Before(at) || (r.AppendTime.Equal(at) && r.Sequence < e.Before)
-}
-
-// isOrderedWith reports whether the topic orders the erasure and its key's records in a partition,
-// which is -1 for none.
-func (e Erasure) isOrderedWith(partition int64) bool {
-	return e.Partition == nil || partition < 0 || partition == *e.Partition
 }

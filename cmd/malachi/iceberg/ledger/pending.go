@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"encoding/base64"
+	"maps"
 	"slices"
 	"time"
 )
@@ -11,6 +13,9 @@ const (
 	GatherTime = 5 * time.Minute
 	// LostErasures is the Kind of a Gap that counts erasures instead of records.
 	LostErasures = "erasures"
+	// maxPlaces bounds the state, to about 100 KB. Further markers cannot be restored, and so do not
+	// wait for others.
+	maxPlaces = 4096
 )
 
 // Pending describes the erasures that are not complete. An erasure is first listed in a file, with
@@ -31,21 +36,19 @@ type Pending struct {
 	File string `json:"file,omitempty"`
 	// Since is when the first listed erasure was requested.
 	Since time.Time `json:"since,omitzero"`
-	// IsUrgent means that a person waits for a listed erasure.
+	// IsUrgent means that the listed erasures do not wait for others.
 	IsUrgent bool `json:"urgent,omitempty"`
-	// Origin, if not nil, precedes the markers of the listed erasures, and follows all other
-	// markers that the table has read.
-	Origin *Position `json:"origin,omitempty"`
+	// Origin, if not nil, is a cursor that precedes the markers of the listed erasures, and follows
+	// all other markers that the table has read.
+	Origin *string `json:"origin,omitempty"`
+	// Places has Erasure.Before of the listed markers, by nameMarker. A second read of the topic
+	// could not tell it: ranges are read in no fixed order, compaction removes records, and append
+	// times depend on the brokers' clocks.
+	Places map[string]int64 `json:"places,omitempty"`
 	// Purges are in the order of their requests.
 	Purges []Purge `json:"purges,omitempty"`
 	// Witnesses are rows of the snapshots for which Purges wait.
 	Witnesses []Witness `json:"witnesses,omitempty"`
-}
-
-// Position has the values of State.Cursor and State.Rows after some commit.
-type Position struct {
-	Cursor string `json:"cursor"`
-	Rows   int64  `json:"rows"`
 }
 
 // Total counts all erasures that were ever requested.
@@ -66,9 +69,9 @@ func (p Pending) IsDue(now time.Time) bool {
 	return hasGathered || len(p.Purges) > 0
 }
 
-// Request counts some erasures that a commit adds to the list. from is the table's position before
+// Request counts some erasures that a commit adds to the list. from is the table's cursor before
 // that commit.
-func (p *Pending) Request(erasures []Erasure, from Position) {
+func (p *Pending) Request(erasures []Erasure, from string) {
 	if p.CountListed() == 0 {
 		p.Since = erasures[0].Requested
 	}
@@ -76,11 +79,37 @@ func (p *Pending) Request(erasures []Erasure, from Position) {
 		p.Origin = &from
 	}
 	p.Count += int64(len(erasures))
+	p.addPlaces(erasures)
+}
+
+// addPlaces makes a new map, because copies of the state share the old one.
+func (p *Pending) addPlaces(erasures []Erasure) {
+	if !hasMarkers(erasures) {
+		return
+	}
+	places := map[string]int64{}
+	maps.Copy(places, p.Places)
+	for _, e := range erasures {
+		switch {
+		case e.Marker == "":
+		case len(places) < maxPlaces:
+			places[nameMarker(e.Marker)] = e.Before
+		default:
+			p.IsUrgent = true
+		}
+	}
+	p.Places = places
+}
+
+// nameMarker shortens an ID, which can also contain a hash of the key.
+func nameMarker(id string) string {
+	const bytes = 9
+	return base64.StdEncoding.EncodeToString(DigestOf([]byte(id))[:bytes])
 }
 
 // BeginPurge takes the first purge.Count erasures from the list, which leaves the rest. next is a
-// position that the table had while it listed only those first erasures.
-func (p *Pending) BeginPurge(purge Purge, rest []Erasure, next Position) {
+// cursor that the table had while it listed only those first erasures.
+func (p *Pending) BeginPurge(purge Purge, rest []Erasure, next string) {
 	purge.Since = p.Since
 	p.Purges = limitPurges(append(slices.Clone(p.Purges), purge))
 	p.Origin = &next
@@ -101,15 +130,15 @@ func (p *Pending) Complete(n int) (completed int64) {
 
 // RestoreErasures returns the list that replaces an incomplete one. kept is what is left of the
 // list, and markers are the erasures that the topic still has between Origin and the cursor. Any
-// other listed erasure becomes a gap (INV-I2).
+// other listed erasure, and a marker without a place, becomes a gap (INV-I2).
 func (s *State) RestoreErasures(kept, markers []Erasure) (list []Erasure) {
 	p, isKept := &s.Erasures, map[string]bool{}
 	for _, e := range kept {
 		isKept[e.Marker] = true
 	}
 	for _, e := range markers {
-		if !isKept[e.Marker] {
-			e.Requested = p.Since
+		if before, hasPlace := p.Places[nameMarker(e.Marker)]; hasPlace && !isKept[e.Marker] {
+			e.Before, e.Requested = before, p.Since
 			list = append(list, e)
 		}
 	}
@@ -130,6 +159,8 @@ func (s *State) loseErasures(count int64, since time.Time) {
 
 // describeList follows the removal of erasures from the list.
 func (p *Pending) describeList(list []Erasure) {
+	p.Places = nil
+	p.addPlaces(list)
 	if !hasMarkers(list) {
 		p.Origin = nil
 	}

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -38,8 +39,8 @@ func TestSteadyErasuresCompleteSoonAfterTheirSnapshots(t *testing.T) {
 	s := New("orders")
 	for pass := int64(1); pass <= 30*passesPerDay; pass++ {
 		now := time.Unix(0, 0).Add(time.Duration(pass) * GatherTime)
-		s.Erasures.Request([]Erasure{{Requested: now}}, Position{})
-		s.Erasures.BeginPurge(Purge{Count: 1, Through: pass, AwaitsCatalog: true}, nil, Position{})
+		s.Erasures.Request([]Erasure{{Requested: now}}, "")
+		s.Erasures.BeginPurge(Purge{Count: 1, Through: pass, AwaitsCatalog: true}, nil, "")
 		oldest := []Lineage{{ID: 1, Sequence: pass - 5*passesPerDay, IsOnMain: true}}
 		s.Erasures.Complete(s.Erasures.CountPurged(oldest))
 		// This leaves the catalog a day for its expiry.
@@ -53,16 +54,16 @@ func TestSteadyErasuresCompleteSoonAfterTheirSnapshots(t *testing.T) {
 func TestPurgeLeavesTheOriginOfLaterMarkers(t *testing.T) {
 	var p Pending
 	first, second := []Erasure{{Marker: "a"}}, []Erasure{{Marker: "b"}}
-	p.Request(first, Position{Cursor: "before a"})
-	p.Request(second, Position{Cursor: "before b"})
-	if p.Origin.Cursor != "before a" {
-		t.Errorf("with both markers, the origin is %v", p.Origin)
+	p.Request(first, "before a")
+	p.Request(second, "before b")
+	if *p.Origin != "before a" {
+		t.Errorf("with both markers, the origin is %v", *p.Origin)
 	}
-	p.BeginPurge(Purge{Count: 1}, second, Position{Cursor: "after a"})
-	if p.Origin.Cursor != "after a" || p.CountListed() != 1 {
+	p.BeginPurge(Purge{Count: 1}, second, "after a")
+	if *p.Origin != "after a" || p.CountListed() != 1 {
 		t.Errorf("after the first pass: %+v", p)
 	}
-	p.BeginPurge(Purge{Count: 1}, nil, Position{Cursor: "after b"})
+	p.BeginPurge(Purge{Count: 1}, nil, "after b")
 	if p.Origin != nil || p.CountListed() != 0 {
 		t.Errorf("after the second pass: %+v", p)
 	}
@@ -80,16 +81,22 @@ func TestEachSnapshotHasAWitnessUntilItExpires(t *testing.T) {
 	}
 }
 
-func TestReplayedMarkerPrecedesTheNextRecordOfItsPartition(t *testing.T) {
-	var r Replay
-	key := []byte("anna")
-	r.AddRecord("earlier", key, new(int64(1)))
-	r.AddMarker(Erasure{Digest: DigestOf(key), Partition: new(int64(1))})
-	r.AddRecord("elsewhere", key, new(int64(2)))
-	r.AddRecord("deleted", key, new(int64(1)))
-	r.AddRecord("next", key, new(int64(1)))
-	markers := r.PlaceMarkers(map[string]int64{"elsewhere": 3, "earlier": 4, "next": 7}, 10)
-	if len(markers) != 1 || markers[0].Before != 7 {
-		t.Errorf("got %+v, want one marker before the row 7", markers)
+func TestMarkerWithoutAPlaceIsUrgentAndIsNotRestored(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	var listed, markers []Erasure
+	for i := range int64(maxPlaces + 1) {
+		listed = append(listed, Erasure{Marker: fmt.Sprint("marker ", i), Before: i})
+		markers = append(markers, Erasure{Marker: listed[i].Marker})
+	}
+	var s State
+	s.Erasures.Request(listed[:maxPlaces], "")
+	wasUrgent := s.Erasures.IsUrgent
+	s.Erasures.Request(listed[maxPlaces:], "")
+	if wasUrgent || !s.Erasures.IsUrgent {
+		t.Errorf("got the urgencies %v and %v, want it only beyond the limit", wasUrgent, s.Erasures.IsUrgent)
+	}
+	restored := s.RestoreErasures(nil, markers)
+	if !slices.EqualFunc(restored, listed[:maxPlaces], Erasure.Equal) || s.Erasures.Lost != 1 {
+		t.Errorf("got %d erasures and %d lost ones, want all but one at their places", len(restored), s.Erasures.Lost)
 	}
 }

@@ -121,7 +121,7 @@ func (s *State) FindOldestErasure() time.Time {
 // after that position, from which a deleted list of erasures is restored (INV-I2).
 func (s *State) FindGroupCursor() string {
 	if s.Erasures.Origin != nil {
-		return s.Erasures.Origin.Cursor
+		return *s.Erasures.Origin
 	}
 	return s.Cursor
 }

@@ -139,17 +139,11 @@ func (r *reading) addMarker(marker *client.Record) {
 
 // describeMarker returns the part of an erasure that the marker itself has.
 func describeMarker(marker *client.Record) ledger.Erasure {
-	return ledger.Erasure{
-		Digest: ledger.DigestOf(marker.Key), Marker: marker.ID, Partition: findPartition(marker),
-		AppendTime: marker.AppendTime.UTC(),
+	e := ledger.Erasure{Digest: ledger.DigestOf(marker.Key), Marker: marker.ID, AppendTime: marker.AppendTime.UTC()}
+	if marker.Partition != nil {
+		e.Partition = new(int64(*marker.Partition))
 	}
-}
-
-func findPartition(record *client.Record) *int64 {
-	if record.Partition == nil {
-		return nil
-	}
-	return new(int64(*record.Partition))
+	return e
 }
 
 func (r *reading) addGap(g client.Gap) {

@@ -103,7 +103,7 @@ func (j *handJob) abandonLostErasures(ctx context.Context) error {
 		return err
 	}
 	a := t.Begin()
-	if err := a.RestoreErasures(ctx, &ledger.Replay{}); err != nil {
+	if err := a.RestoreErasures(ctx, nil); err != nil {
 		return err
 	}
 	return a.Commit(ctx)

@@ -116,43 +116,40 @@ func (w *Writer) restoreErasures(ctx context.Context, e *entry) error {
 	if isLacking, err := t.LacksErasures(ctx); err != nil || !isLacking {
 		return err
 	}
-	var replay ledger.Replay
+	var markers []ledger.Erasure
 	if origin != nil {
-		if err := w.readAgain(ctx, e.topic, origin.Cursor, t.State.Cursor, &replay); err != nil {
+		var err error
+		if markers, err = w.readMarkers(ctx, e.topic, *origin, t.State.Cursor); err != nil {
 			return fmt.Errorf("read the pending erase markers again: %w", err)
 		}
 	}
 	a := t.Begin()
-	a.State.Run = w.run // which reports the gap, if there is one
-	if err := a.RestoreErasures(ctx, &replay); err != nil {
+	if err := a.RestoreErasures(ctx, markers); err != nil {
 		return err
 	}
 	return a.Commit(ctx)
 }
 
-// readAgain passes a topic's records between two cursors to a replay. It ignores gaps and damaged
-// batches, because the table's count shows whether they have hidden a marker.
-func (w *Writer) readAgain(ctx context.Context, topic, from, until string, replay *ledger.Replay) error {
+// readMarkers returns the erasures that a topic has between two cursors. It ignores gaps and
+// damaged batches, because the table's count shows whether they have hidden a marker.
+func (w *Writer) readMarkers(ctx context.Context, topic, from, until string) (markers []ledger.Erasure, _ error) {
 	cfg := client.ConsumeConfig{Until: client.Cursor(until), IDs: true, MaxBytes: pageBytes, OnGap: func(client.Gap) {}}
 	if from != "" {
 		cfg.From = client.Cursor(from)
 	}
 	consumer, err := w.deps.Source.Consume(topic, cfg)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for record, err := range consumer.Records(ctx) {
-		switch _, isDamaged := errors.AsType[*client.BatchError](err); {
-		case isDamaged:
-		case err != nil:
-			return err
-		case record.EraseMarker:
-			replay.AddMarker(describeMarker(&record))
-		default:
-			replay.AddRecord(record.ID, record.Key, findPartition(&record))
+		if _, isDamaged := errors.AsType[*client.BatchError](err); err != nil && !isDamaged {
+			return nil, err
+		}
+		if record.EraseMarker {
+			markers = append(markers, describeMarker(&record))
 		}
 	}
-	return nil
+	return markers, nil
 }
 
 // describeAwaitedRead returns the obstacle of erasures that await a read which cannot be made now.

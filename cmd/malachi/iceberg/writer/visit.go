@@ -123,10 +123,12 @@ func (w *Writer) observe(e *entry) {
 	if s.Run == w.run {
 		w.committed.Add(s.Rows - e.rows)
 		w.misfits.Add(s.Misfits - e.misfits)
-		w.gaps.Add(s.GapCount - e.gaps)
-		for _, g := range s.Gaps[max(0, len(s.Gaps)-int(s.GapCount-e.gaps)):] {
-			w.deps.Say("topic %s: gap: %s", e.topic, describeGap(g))
-		}
+	}
+	// Erasures become gaps in commits that do not move the cursor, so Run says nothing of those.
+	newGaps := max(0, s.GapCount-e.gaps)
+	w.gaps.Add(newGaps)
+	for _, g := range s.Gaps[max(0, len(s.Gaps)-int(newGaps)):] {
+		w.deps.Say("topic %s: gap: %s", e.topic, describeGap(g))
 	}
 	e.rows, e.gaps, e.misfits = s.Rows, s.GapCount, s.Misfits
 	if !s.UncheckedSince.IsZero() && e.uncheckedGap.isDue(true) {

@@ -190,9 +190,11 @@ func (w *Writer) hasEnded() bool {
 }
 
 // canEndFollower reports whether a follower ends if all its tables have such a failure. A catalog's
-// conflict can pass, for example once the catalog has purged a dropped table.
+// conflict can pass, for example once the catalog has purged a dropped table. A branch holds back
+// only a rewrite.
 func (w *Writer) canEndFollower(err error) bool {
-	return w.cfg.Follow && !w.hasWildcards() && needsRepair(err) && !errors.Is(err, lake.ErrCatalogConflict)
+	canPass := errors.Is(err, lake.ErrCatalogConflict) || errors.Is(err, lake.ErrBranchNeedsColumn)
+	return w.cfg.Follow && !w.hasWildcards() && needsRepair(err) && !canPass
 }
 
 func (w *Writer) joinFailures() error {

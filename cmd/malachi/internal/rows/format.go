@@ -18,7 +18,6 @@ const (
 	KeyBytesColumn   = "_key_bytes"
 	TimeColumn       = "_time"
 	AppendTimeColumn = "_append_time"
-	IDColumn         = "_id"
 	SequenceColumn   = "_sequence"
 	// PartitionColumn is that of a table. Iceberg reserves the name that exports have.
 	PartitionColumn = "_kafka_partition"
@@ -55,7 +54,7 @@ func (f Format) ListRecordColumns() []*Column {
 		{Name: "_value", Kind: shape.String}, {Name: "_value_bytes", Kind: shape.Bytes},
 		{Name: "_headers", Kind: shape.List, Items: header},
 		{Name: TimeColumn, Kind: shape.Timestamp}, {Name: AppendTimeColumn, Kind: shape.Timestamp},
-		{Name: IDColumn, Kind: shape.String}, {Name: SequenceColumn, Kind: shape.Integer},
+		{Name: "_id", Kind: shape.String}, {Name: SequenceColumn, Kind: shape.Integer},
 		{Name: partition, Kind: shape.Integer}, {Name: "_tombstone", Kind: shape.Boolean},
 		{Name: SchemaIDColumn, Kind: shape.Integer}, {Name: ErrorColumn, Kind: shape.String},
 	}
