@@ -269,7 +269,7 @@ func tables() dashboard {
 			},
 			{
 				graph("Rows", "rps", line("committed", sum(rate("malachi_iceberg_records_total"))),
-					line("with a field that does not fit", sum(rate("malachi_iceberg_misfit_records_total")))),
+					line("with an error", sum(rate("malachi_iceberg_misfit_records_total")))),
 				graph("Tables", "short", line("all", sum(gauge("malachi_iceberg_tables"))),
 					line("failing", sum(gauge("malachi_iceberg_failed_tables")))),
 			},

@@ -26,7 +26,7 @@ func declareIceberg(s *instrumentSet, read func() IcebergTotals) func(metric.Obs
 	gaps := s.newCounter("malachi.iceberg.gaps", "{gap}", "Gaps that this process has recorded in its tables.")
 	erased := s.newCounter("malachi.iceberg.erased_keys", "{key}", "Erasures that this process has completed.")
 	misfits := s.newCounter("malachi.iceberg.misfit_records", "{record}",
-		"Committed rows in which a declared field does not fit its column, and is only in `_value`.")
+		"Committed rows that were not decoded, or in which a declared field does not fit its column.")
 	tables := s.newGauge("malachi.iceberg.tables", "{table}", "Topics that are kept as tables.")
 	failed := s.newGauge("malachi.iceberg.failed_tables", "{table}", "Tables whose last update has failed.")
 	lag := s.newSeconds("malachi.iceberg.lag", "The longest time since a table had all records of its topic.")

@@ -142,7 +142,8 @@ func (o *syncOptions) reportEnd(ctx context.Context, t writer.Totals, err error,
 		say("added %s to %s", terminal.Count(t.Records, "row"), terminal.Count(t.Tables, "table"))
 	}
 	if t.Misfits > 0 {
-		say("a field did not fit its column in %s: see the column _error", terminal.Count(t.Misfits, "row"))
+		say("a record was not decoded, or a field did not fit its column, in %s: see the column _error",
+			terminal.Count(t.Misfits, "row"))
 	}
 	switch {
 	case ctx.Err() != nil && o.follow: // its problems were reported as they arose

@@ -12,7 +12,7 @@ type Layout struct {
 	RewriteBefore int64 `json:"rewrite_before,omitempty"`
 	// RewriteAfter, if not 0, is a sequence number after which all files have the pending columns.
 	RewriteAfter int64 `json:"rewrite_after,omitempty"`
-	// Misfits counts the rows in which a declared field did not fit its column.
+	// Misfits counts the rows that were not decoded, or in which a field did not fit its column.
 	Misfits int64 `json:"misfits,omitempty"`
 	// IsChecked means that Faults has all that a repair would correct in the rows of 0.8.0.
 	IsChecked bool     `json:"checked,omitempty"`

@@ -26,10 +26,8 @@ func (w *Writer) newRowMaker(ctx context.Context, e *entry, state *ledger.State)
 	}
 	m := &rowMaker{state: state, converter: converter, hasNewColumns: true}
 	converter.OnChange = func(schema.ID, bool) { m.hasNewColumns = true }
-	converter.OnMisfit = func(field string) {
-		state.Misfits++
-		e.warnOfMisfit(field)
-	}
+	converter.OnMisfit = e.warnOfMisfit
+	converter.OnError = func() { state.Misfits++ }
 	return m, nil
 }
 

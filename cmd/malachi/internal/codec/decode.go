@@ -44,8 +44,11 @@ type Decoder struct {
 	// looks like one. A filter has no exemption, because it would drop the record.
 	MayHaveBinaryKeys bool
 	// FindVersion, if not nil, returns the ID and the number of a subject's version, or of its
-	// latest version for 0. Both are 0 if it is not available.
+	// latest version for 0. It includes soft-deleted versions. Both are 0 if it is not available.
 	FindVersion func(subject string, version int32) (schema.ID, int32)
+	// ListSubjects returns the subjects in which the user sees a schema, sorted by name. It returns
+	// none for the schemas of an outside registry, and after a failure that Err reports.
+	ListSubjects func(id schema.ID) []string
 
 	inner  schema.Decoder
 	report *Report
@@ -56,10 +59,8 @@ type Decoder struct {
 	isRegistryDown bool
 	err            error
 
-	// versions has the IDs that were looked up in the subject versionsOf, or 0 for a deleted
-	// version.
-	versionsOf string
-	versions   map[int32]schema.ID
+	// versions has the IDs that were looked up in each subject, or 0 for a version that is missing.
+	versions map[string]map[int32]schema.ID
 
 	key, value []byte
 	headers    []batch.RecordHeader
@@ -80,20 +81,18 @@ func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decode
 			return compiled, err
 		})
 	}
-	d.FindVersion = func(subject string, version int32) (_ schema.ID, found int32) {
-		named, _ := d.retryLookup(ctx, func() (schema.Compiled, error) { // see Err
-			_, res, err := fetchSource(ctx, s, &v1.SchemaName{Subject: subject, Version: version})
-			found = res.GetVersion()
-			return schema.Compiled{ID: schema.ID(res.GetId())}, err
-		})
-		return named.ID, found
+	d.FindVersion = func(subject string, version int32) (schema.ID, int32) {
+		return d.fetchVersion(ctx, s, subject, version)
 	}
+	d.ListSubjects = func(id schema.ID) []string { return d.fetchSubjects(ctx, s, id) }
 	return d
 }
 
 // NewDecoderWith is NewDecoder for another source of schemas.
 func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name) (schema.Compiled, error)) *Decoder {
 	d := &Decoder{Timeout: 2 * time.Minute, report: report, now: time.Now}
+	d.versions = map[string]map[int32]schema.ID{}
+	d.ListSubjects = func(schema.ID) []string { return nil }
 	d.inner.Find = func(name schema.Name) (schema.Compiled, error) {
 		return d.retryLookup(ctx, func() (schema.Compiled, error) { return fetch(name) })
 	}

@@ -255,6 +255,11 @@ func (o *options) explainError(s *session.Session, err error) error {
 		return fmt.Errorf("the export in %s belongs to another cluster, or the topic was recreated or restored: "+
 			"check --server, or pass another --to (%s): %w", o.to, e.Reason, storage.ErrConflict)
 	}
+	if errors.Is(err, rows.ErrNoHistory) {
+		return fmt.Errorf("export to %s: %w: the files so far are right; register all versions, oldest first, in the "+
+			"topic's own subject TOPIC-value, and then export the topic again with another --to; or keep it as a "+
+			"table with malachi-iceberg, which rewrites its files", o.to, err)
+	}
 	if errors.Is(err, rows.ErrFilesOutdated) {
 		return fmt.Errorf("export to %s: %w: the files so far are right; export the topic again with another --to, "+
 			"or keep it as a table with malachi-iceberg, which rewrites its files", o.to, err)

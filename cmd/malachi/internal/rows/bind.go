@@ -56,7 +56,7 @@ type mode int
 
 const (
 	adoptsAll mode = iota
-	// widensOnly adds no column, and turns none into text, except for the symbols of an enum.
+	// widensOnly adds no column.
 	widensOnly
 	// claimsOnly matches the version with the columns of 0.8.0, and changes none.
 	claimsOnly
@@ -297,9 +297,6 @@ func (m *matcher) bindField(position int, f *shape.Field, declared *shape.Type, 
 	// Every new export would stop again if a second family widened the column of the first.
 	hasOnlyOthersRows := m.past == hasNoRows && !c.isNew
 	if wider := widen(c, want); wider != c && hasOnlyOthersRows && !isPromotion(c, wider) {
-		if m.mode != adoptsAll {
-			return nil
-		}
 		if len(m.listOwn(c)) == 0 {
 			return m.addColumn(f, declared, path)
 		}
@@ -372,9 +369,7 @@ func (c *Column) makeNew() {
 
 // widenColumn replaces the column at a position.
 func (m *matcher) widenColumn(position int, wider *Column, declared *shape.Type, path string) *binding {
-	leaf := wider.findLeaf()
-	losesType := (leaf.IsText && len(leaf.Enums) == 0) || leaf.isAnyJSON()
-	if m.mode == claimsOnly || (m.mode == widensOnly && losesType) {
+	if m.mode == claimsOnly {
 		return nil
 	}
 	old, bound := m.record.Fields[position], m.bind(wider, declared, path)

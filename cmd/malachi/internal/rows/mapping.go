@@ -166,6 +166,14 @@ func (m *Mapping) listRecordTypes(record *Column, family int) (names []string) {
 	return names
 }
 
+// listSchemas returns the versions of all families.
+func (m *Mapping) listSchemas() (ids []schema.ID) {
+	for _, f := range m.Families {
+		ids = append(ids, f.Schemas...)
+	}
+	return ids
+}
+
 // countEntries returns the number of versions and sources, which the stored state grows with.
 func (m *Mapping) countEntries() (n int) {
 	for _, f := range m.Families {

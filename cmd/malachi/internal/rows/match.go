@@ -138,7 +138,7 @@ func (m *matcher) isWithin(s *Source) bool {
 func (m *matcher) match(types map[string]*shape.Type) []int {
 	positions := slices.Repeat([]int{-1}, len(m.declared.Fields))
 	for _, find := range []func(*shape.Field) int{
-		m.findByKey, m.followAlias, func(f *shape.Field) int { return m.takeByName(f, types[f.Name]) },
+		m.findByKey, m.followAlias, m.undoRename, func(f *shape.Field) int { return m.takeByName(f, types[f.Name]) },
 	} {
 		for i := range positions {
 			if positions[i] >= 0 {
@@ -168,6 +168,18 @@ func (m *matcher) followAlias(f *shape.Field) int {
 			if !m.isClaimed[position] && m.record.Fields[position].isRemoved() {
 				return position
 			}
+		}
+	}
+	return -1
+}
+
+// undoRename finds a field that has its former name again, in place of its name in the previous
+// version. It needs no alias for that if the previous version was withdrawn.
+func (m *matcher) undoRename(f *shape.Field) int {
+	for _, position := range m.byKey[fieldKey{name: f.Name}] {
+		own := m.listOwn(m.record.Fields[position])
+		if !m.isClaimed[position] && m.versions().hasField(own, m.versions().findNeighbor(m.id, -1)) {
+			return position
 		}
 	}
 	return -1

@@ -42,6 +42,8 @@ type Converter struct {
 	// OnMisfit, if not nil, is called for each value that does not fit the columns. field is the
 	// path of the first field that does not, or "" for the whole value.
 	OnMisfit func(field string)
+	// OnError, if not nil, is called for each row with `_error`, which includes every misfit.
+	OnError func()
 
 	decoder *codec.Decoder
 	topic   string
@@ -52,8 +54,9 @@ type Converter struct {
 	// past is that of the family whose version is being adopted.
 	past past
 	// isLearning means that the schemas are those of a table's stored rows.
-	isLearning bool
-	err        error
+	isLearning       bool
+	hasWarnedOfOrder bool
+	err              error
 }
 
 // variant names a type of value.
@@ -137,6 +140,9 @@ func (c *Converter) Convert(record *client.Record, sequence int64) (cells []any,
 	}
 	if text := strings.Join(problems, "; "); text != "" {
 		problem, size = text, size+len(text)
+		if c.OnError != nil {
+			c.OnError()
+		}
 	}
 	headers, headerBytes := convertHeaders(record)
 	own := [fieldCells]any{
@@ -256,8 +262,14 @@ func (c *Converter) bind(s schema.Compiled, message string) *boundType {
 		}
 	}
 	// The other bindings can have columns that were replaced, or lack the fields that were added.
-	if len(c.bound) == maxSchemas || c.hasChanged || c.countEntries() != versions {
+	if c.hasChanged || c.countEntries() != versions {
 		clear(c.bound)
+	}
+	if len(c.bound) == maxSchemas {
+		for random := range c.bound {
+			delete(c.bound, random)
+			break
+		}
 	}
 	c.bound[name] = t
 	if c.hasChanged && c.OnChange != nil {

@@ -4,6 +4,7 @@ package rows
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"iter"
 	"slices"
@@ -15,12 +16,6 @@ import (
 // maxEntries bounds the versions and sources of a mapping. The fields of further schemas are
 // matched only by their names.
 const maxEntries = 10 * maxColumns
-
-// history has the versions of a subject, oldest first.
-type history struct {
-	subject string
-	ids     []schema.ID
-}
 
 // version is a type of value in one schema.
 type version struct {
@@ -86,32 +81,10 @@ func (c *Converter) bindVersion(s schema.Compiled, message string) (_ *binding, 
 	return c.runBinder(v, family, adoptsAll), family
 }
 
-// findHistory returns the subject that has a version, by the naming strategies of the serializers.
-// If none has it, it returns the topic's subject, from which the version can have been deleted.
-func (c *Converter) findHistory(v *version, message string) history {
-	subjects := []string{c.topic + "-value"}
-	if name := cmp.Or(message, schema.NameType(v.Schema, nil)); name != "" {
-		subjects = append(subjects, c.topic+"-"+name, name)
-	}
-	for _, subject := range subjects {
-		if ids := c.decoder.ListVersions(subject); slices.Contains(ids, v.ID) {
-			return history{subject, ids}
-		}
-	}
-	return history{subjects[0], c.decoder.ListVersions(subjects[0])}
-}
-
-// relate lets the JSON schemas of a subject find each other, because their titles can change
-// freely.
-func (h history) relate(v *version) {
-	if v.Type == schema.JSON && slices.Contains(h.ids, v.ID) {
-		v.names = append(v.names, "/"+h.subject)
-	}
-}
-
 // adopt makes the columns for a version that is met for the first time, and returns its family.
 func (c *Converter) adopt(v *version, message string) (family int) {
-	h := c.findHistory(v, message)
+	typeName := cmp.Or(message, schema.NameType(v.Schema, nil))
+	h := c.findHistory(v.ID, typeName, c.listSchemas())
 	h.relate(v)
 	family = slices.IndexFunc(c.Families, func(f *Family) bool { return f.isRelated(v) })
 	isFirst := family < 0
@@ -119,6 +92,7 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 		family, c.Families = len(c.Families), append(c.Families, &Family{Type: v.Type, Names: slices.Clone(v.names)})
 	}
 	f := c.Families[family]
+	known := slices.Clone(f.Schemas)
 	adoptEach := func(ids iter.Seq2[int, schema.ID], how mode) {
 		for _, id := range ids {
 			if other := c.findRelative(f, h, id, message); other != nil && c.countEntries() < maxEntries {
@@ -128,7 +102,7 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 		}
 	}
 	position := slices.Index(h.ids, v.ID)
-	earlier, later := h.ids[:max(position, 0)], h.ids[position+1:] // a deleted version comes first
+	earlier, later := h.ids[:max(position, 0)], h.ids[position+1:] // a version that it lacks comes first
 	if isFirst && c.mayHaveReleasedRows(f, v, h, earlier) {
 		c.past = hasReleasedRows
 		adoptEach(slices.All(earlier), claimsOnly) // 0.8.0 did not store which versions it has seen
@@ -142,8 +116,13 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 		adoptEach(slices.All(earlier[last+1:]), adoptsAll)
 	} else if next := slices.IndexFunc(later, isKnown); next >= 0 {
 		adoptEach(slices.Backward(later[:next]), adoptsAll)
-	} else if !isFirst { // only deleted versions are known
-		adoptEach(slices.All(earlier), adoptsAll)
+	} else if !isFirst { // the subject has none of the known versions
+		c.warnOfOrder(v.ID)
+		if next := c.findRename(family, v); next >= 0 {
+			f.Schemas = slices.Insert(f.Schemas, next, v.ID)
+		} else {
+			adoptEach(slices.All(earlier), adoptsAll)
+		}
 	}
 	f.add(v, h)
 	c.runBinder(v, family, adoptsAll)
@@ -164,7 +143,18 @@ func (c *Converter) adopt(v *version, message string) (family int) {
 		record.dropFields(func(f *Column) bool { return f.IsRetired && f.isNew })
 	})
 	c.past = hasRows
+	if c.err != nil && !errors.Is(c.err, ErrNoHistory) && !c.isForeseen(v.ID, typeName, known) {
+		c.err = fmt.Errorf("%w; %w", c.err, ErrNoHistory)
+	}
 	return family
+}
+
+func (c *Converter) warnOfOrder(id schema.ID) {
+	if !c.hasWarnedOfOrder && c.Err() == nil {
+		c.hasWarnedOfOrder = true
+		c.say("warning: no visible subject has both schema %d and the other versions of its type, so they get "+
+			"the order of their first records, unless an alias shows another", id)
+	}
 }
 
 // followReleasedFamily assumes that 0.8.0 has written rows of all versions so far.
