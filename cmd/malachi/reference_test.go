@@ -223,6 +223,21 @@ complete, and the time of a failover or a shutdown grows with the ranges. See
 [sizing](../deploy/sizing.md#many-ranges) for what each one costs.
 `, journal.MaxLiveSegments-journal.MaxLiveSegments/16)
 	return out.String() + `
+## Typed columns
+
+These limits apply to each [typed export](formats.md#typed-export-columns) and Iceberg table.
+
+| limit | maximum | beyond it |
+| --- | --- | --- |
+| columns, nested ones included | 2,000 | A row with a value in a further field has an error. |
+| fields and aliases of a schema, at all levels | 10,000 | the same |
+| size of a field's name | 255 B | the same |
+| levels of nested columns | 20 | The value is JSON text. |
+| size of a row's cells | 32 MiB | The row has an error. |
+| total size of the defaults above 4 KiB | 256 KiB | The rows that need a further default have an error. |
+| versions and fields of all schemas | 20,000 | Renames and defaults are not applied, which is logged. |
+| symbols of Protobuf enums, of up to 255 B | 20,000 | Rows keep their own version's symbols, which is logged. |
+
 ## Cluster size
 
 Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/writer"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -352,6 +353,31 @@ var evolutions = []evolution{
 		"", "",
 	},
 	{
+		"fields that begin as null", schema.Avro,
+		[][]string{
+			{
+				avroRecord(`{"name":"s","type":"null"},{"name":"r","type":"null"},` +
+					`{"name":"l","type":{"type":"array","items":"null"}}`),
+				`{"s":null,"r":null,"l":[null]}`,
+			},
+			{
+				avroRecord(`{"name":"s","type":["null","string"]},` +
+					`{"name":"r","type":["null",` + nestedRecord("I", `{"name":"n","type":"int"}`) + `]},` +
+					`{"name":"l","type":{"type":"array","items":["null","int"]}}`),
+				`{"s":"ann","r":{"n":1},"l":[2]}`,
+			},
+		},
+		"s string, r struct, l list", `(null) (null) [null]; ann {"n":1} [2]`,
+	},
+	{
+		"members of any type that become strings", schema.JSON,
+		[][]string{
+			{`{"properties":{"l":{"type":"array"},"x":{}}}`, `{"l":["ann"],"x":"ann"}`, `{"l":[1],"x":{"n":1}}`},
+			{`{"properties":{"l":{"type":"array","items":{"type":"string"}},"x":{"type":"string"}}}`, `{"x":"bob"}`},
+		},
+		"l list, x string", `["ann"] ann; ["1"] {"n":1}; (null) bob`,
+	},
+	{
 		"a member that is declared later", schema.JSON,
 		[][]string{
 			{`{"properties":{"n":{"type":"integer"}}}`, `{"n":1,"channel":"web"}`, `{"n":2}`},
@@ -590,22 +616,171 @@ func TestDefaultsCannotMakeARowOfAnySize(t *testing.T) {
 	})
 }
 
-func TestPendingColumnCannotShareItsNameWithAnotherEnginesColumn(t *testing.T) {
+func (w *world) addColumn(path ...string) {
+	w.change(func(tx *table.Transaction) error {
+		return tx.UpdateSchema(true, false).AddColumn(path, iceberg.PrimitiveTypes.Int64, "", false, nil).Commit()
+	})
+}
+
+func TestFieldDoesNotShareAnotherEnginesColumn(t *testing.T) {
+	const n = `{"name":"n","type":"int"}`
+	for fields, want := range map[string]string{
+		n + `,{"name":"total","type":"int","default":7}`: "(null) 7; (null) 2",
+		n + `,{"name":"total","type":"int"}`:             "(null) (null); (null) 2",
+		n + `,{"name":"total","type":"double"}`:          "(null) (null); (null) 2",
+	} {
+		simulate(t, func(t *testing.T, w *world) {
+			w.writeValues(schema.Avro, avroRecord(n), `{"n":1}`)
+			w.syncSubject()
+			w.addColumn("total")
+			w.writeValues(schema.Avro, avroRecord(fields), `{"n":2,"total":2}`)
+			w.syncSubject()
+			w.wantRows(want, "total", "total_2")
+			f, _ := w.engine().Schema().FindFieldByName("total_2")
+			if !strings.Contains(f.Doc, `"total"`) || !strings.Contains(fmt.Sprint(w.log), `has the column "total_2"`) {
+				t.Errorf("got the doc %q and the log %q, want the field's name in both", f.Doc, w.log)
+			}
+		})
+	}
+}
+
+func TestRenamedNestedFieldDoesNotTakeAnotherEnginesName(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.writeValues(schema.Protobuf, proto(`message M { message I { int32 a = 1; } I i = 1; }`), `{"i":{"a":1}}`)
+		w.syncSubject()
+		w.addColumn("i", "b")
+		w.writeValues(schema.Protobuf, proto(`message M { message I { int32 b = 1; } I i = 1; }`), `{"i":{"b":2}}`)
+		w.syncSubject()
+		w.wantRows(`{"b":null,"b_2":1}; {"b":null,"b_2":2}`, "i")
+	})
+}
+
+func TestRewriteContinuesIfAnotherEngineTakesTheFieldsName(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.writeWidening(1)
+		w.addColumn("price")
+		w.syncSubject()
+		w.wantRows("(null) 10; (null) 0.5", "price", "price_2")
+	})
+}
+
+func TestWiderColumnKeepsItsComment(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int"}`), `{"n":1}`)
+		const comment = "in cents"
+		w.writeValues(schema.Avro, avroRecord(`{"name":"price","type":"int"}`), `{"price":1}`)
 		w.syncSubject()
 		w.change(func(tx *table.Transaction) error {
-			return tx.UpdateSchema(true, false).
-				AddColumn([]string{"total"}, iceberg.PrimitiveTypes.Int64, "", false, nil).
-				Commit()
+			update := table.ColumnUpdate{Doc: iceberg.Optional[string]{Val: comment, Valid: true}}
+			return tx.UpdateSchema(true, false).UpdateColumn([]string{"price"}, update).Commit()
 		})
-		w.writeValues(
-			schema.Avro,
-			avroRecord(`{"name":"n","type":"int"},{"name":"total","type":"int","default":1}`),
-			`{"n":2}`,
-		)
-		wantUnfit(t, w.sync(), "rename that column")
-		w.wantRows("1", "n")
+		w.writeValues(schema.Avro, avroRecord(`{"name":"price","type":"double"}`), `{"price":0.5}`)
+		w.syncSubject()
+		if f, _ := w.engine().Schema().FindFieldByName("price"); f.Doc != comment {
+			t.Errorf("got the comment %q, want %q", f.Doc, comment)
+		}
+	})
+}
+
+func TestEarlierMemberThatDoesNotFitIsAnErrorUntilItFits(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		const misfit = `(null) the field "p" does not fit its column: see _value`
+		early := w.encode(t, schema.JSON, `{"properties":{"n":{}}}`, `{"p":1}`, `{"p":2.5}`, `{"p":[]}`, `{"p":null}`)
+		w.writeEncoded(early)
+		w.syncSubject()
+		w.writeValues(schema.JSON, `{"properties":{"p":{"type":"integer"}}}`, `{"p":1e30}`)
+		w.writeEncoded(early[1:2])
+		if n := w.syncSubject().Sum().Misfits; n != 4 {
+			t.Errorf("%d misfits were counted, want 4", n)
+		}
+		w.wantRows("1 (null); "+misfit+"; "+misfit+"; (null) (null); "+misfit+"; "+misfit, "p", "_error")
+		w.writeValues(schema.JSON, `{"properties":{"p":{"type":"number"}}}`, `{"p":0.5}`)
+		w.syncSubject()
+		w.wantRows("1 (null); 2.5 (null); "+misfit+"; (null) (null); 1e+30 (null); 2.5 (null); 0.5 (null)",
+			"p", "_error")
+	})
+}
+
+func TestEarlierMemberOfAnyTypeFitsAColumnOfText(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		early := w.encode(t, schema.JSON, `{"properties":{"n":{}}}`, `{"p":true}`)
+		w.writeValues(schema.JSON, `{"properties":{"p":{"type":"integer"}}}`, `{"p":1}`)
+		w.writeValues(schema.JSON, `{"properties":{"p":{"type":["integer","boolean"]}}}`, `{"p":false}`)
+		w.writeEncoded(early)
+		w.syncSubject()
+		w.wantRows("1 (null); false (null); true (null)", "p", "_error")
+	})
+}
+
+func TestRecordsOfAUnionShareAColumnOnlyIfTheirTypesAgree(t *testing.T) {
+	order := nestedRecord("Order", `{"name":"no","type":"long"},{"name":"sum","type":"int"}`)
+	note := nestedRecord("Note", `{"name":"no","type":"string"},{"name":"sum","type":"double"}`)
+	union := `[` + order + `,` + note + `]`
+	for _, first := range []string{order, union} {
+		simulate(t, func(_ *testing.T, w *world) {
+			w.writeValues(schema.Avro, first, `{"no":9,"sum":1}`)
+			w.syncSubject()
+			w.writeValues(schema.Avro, union, `{"Note":{"no":"r1","sum":0.5}}`, `{"Order":{"no":100,"sum":2}}`)
+			w.syncSubject()
+			w.wantFields("no long, sum double, _type string, no_2 string",
+				"9 1 Order (null); (null) 0.5 Note r1; 100 2 Order (null)")
+		})
+	}
+}
+
+func TestDefaultOfAUnionReachesItsOwnRecordsColumn(t *testing.T) {
+	const n = `{"name":"n","type":"int"}`
+	order := nestedRecord("Order", `{"name":"no","type":"long"}`)
+	note := nestedRecord("Note", `{"name":"no","type":"string"}`)
+	simulate(t, func(_ *testing.T, w *world) {
+		w.writeValues(schema.Avro, avroRecord(n), `{"n":1}`)
+		w.syncSubject()
+		w.writeValues(schema.Avro, avroRecord(`{"name":"u","type":[`+order+`,`+note+`],"default":{"no":7}}`),
+			`{"u":{"no":"7"}}`)
+		w.syncSubject()
+		w.wantRows(`{"_type":"Order","no":7,"no_2":null}; {"_type":"Note","no":null,"no_2":"7"}`, "u")
+	})
+}
+
+func TestMemberWithTheNameOfAnotherBranchsFieldIsNoError(t *testing.T) {
+	simulate(t, func(_ *testing.T, w *world) {
+		w.writeValues(schema.JSON, `{"oneOf":[{"properties":{"kind":{"const":"a"},"x":{"type":"integer"}}},`+
+			`{"properties":{"kind":{"const":"b"}}}]}`,
+			`{"kind":"a","x":1}`, `{"kind":"b","x":"text"}`, `{"kind":"b","x":[]}`, `{"kind":"a","x":1e30}`)
+		w.syncSubject()
+		w.wantRows(`1 (null) (null); (null) {"kind":"b","x":"text"} (null); (null) {"kind":"b","x":[]} (null); `+
+			`(null) {"kind":"a","x":1e30} the field "x" does not fit its column: see _value`, "x", "_value", "_error")
+	})
+}
+
+func TestLargeDefaultIsAppliedOrAnError(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		fields := `{"name":"n","type":"int"}`
+		w.writeValues(schema.Avro, avroRecord(fields), `{"n":1}`)
+		w.syncSubject()
+		large := strings.Repeat("x", 150_000)
+		for i, want := range []string{large + " (null)", `(null) the field "f1" ` + rows.MisfitError} {
+			field := fmt.Sprint("f", i)
+			w.writeValues(schema.Avro, avroRecord(fields+`,{"name":"`+field+`","type":"string","default":"`+large+`"}`),
+				`{"n":2,"`+field+`":""}`)
+			w.syncSubject()
+			if got, err := w.readRows(field, "_error"); err != nil || got[0] != want {
+				t.Errorf("%s: got %.100q (%v), want %.100q", field, got, err, want)
+			}
+		}
+	})
+}
+
+func TestEveryAliasLeadsToItsColumn(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var aliases string
+		for i := range 100 {
+			aliases += fmt.Sprintf(`"a%d",`, i)
+		}
+		old := w.encode(t, schema.Avro, avroRecord(`{"name":"old","type":"int"}`), `{"old":1}`)
+		w.writeValues(schema.Avro, avroRecord(`{"name":"n","type":"int","aliases":[`+aliases+`"old"]}`), `{"n":2}`)
+		w.writeEncoded(old)
+		w.syncSubject()
+		w.wantFields("n long", "2; 1")
 	})
 }
 

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/apache/iceberg-go"
 
@@ -24,18 +26,18 @@ func (t *Table) ReadMapping() (*rows.Mapping, error) {
 	}
 	// Athena cannot read a table of S3 Tables that has a capital letter in a column's name.
 	m.LowersNames = t.isMaintainedByCatalog()
-	followFields(t.current.CurrentSchema().Fields(), columns)
+	followFields(m, t.current.CurrentSchema().Fields(), m.Record())
 	return m, nil
 }
 
-// followFields finds the fields of some columns. A column keeps the name that another engine has
-// given it, and one that was dropped gets a new field.
-func followFields(fields []iceberg.NestedField, columns []*rows.Column) {
+// followFields finds the fields of a record's columns, and reserves the names of the others. A
+// column keeps the name that another engine has given it, and a dropped column gets a new field.
+func followFields(m *rows.Mapping, fields []iceberg.NestedField, record *rows.Column) {
 	byID, byName := map[int]*iceberg.NestedField{}, map[string]*iceberg.NestedField{}
 	for i := range fields {
 		byID[fields[i].ID], byName[fields[i].Name] = &fields[i], &fields[i]
 	}
-	for i, c := range columns {
+	for i, c := range record.Fields {
 		f := byID[c.ID]
 		if c.ID == 0 { // 0.8.0 stored no IDs
 			f = byName[nameColumn(c, i)]
@@ -48,18 +50,22 @@ func followFields(fields []iceberg.NestedField, columns []*rows.Column) {
 		if !c.IsPending && !c.IsRetired {
 			c.Name = f.Name
 		}
-		followType(f.Type, c)
+		followType(m, f.Type, c)
 	}
+	for i, c := range record.Fields {
+		delete(byName, nameColumn(c, i))
+	}
+	m.ReserveNames(record, slices.Collect(maps.Keys(byName)))
 }
 
-func followType(t iceberg.Type, c *rows.Column) {
+func followType(m *rows.Mapping, t iceberg.Type, c *rows.Column) {
 	switch t := t.(type) {
 	case *iceberg.StructType:
-		followFields(t.FieldList, c.Fields)
+		followFields(m, t.FieldList, c)
 	case *iceberg.ListType:
-		followType(t.Element, cmp.Or(c.Items, c))
+		followType(m, t.Element, cmp.Or(c.Items, c))
 	case *iceberg.MapType:
-		followType(t.ValueType, cmp.Or(c.Items, c))
+		followType(m, t.ValueType, cmp.Or(c.Items, c))
 	}
 }
 

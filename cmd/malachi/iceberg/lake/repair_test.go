@@ -264,6 +264,28 @@ var releasedCases = []releasedCase{
 		"1 (null) (null); 2 (null) (null); 7 (null) (null); (null) (null) (null); 1 1 5",
 	},
 	{
+		"a field that began as null", schema.Avro,
+		[]string{avroRecord(`{"name":"x","type":"null"}`), avroRecord(`{"name":"x","type":["null","string"]}`)},
+		[]string{"x x json", "x_2 x string"},
+		[]releasedRow{storeCells(1), storeCells(2, nil, "ann")},
+		`{"x":null}`, "x string", "(null); ann; (null)",
+	},
+	{
+		"a number that became null", schema.Avro,
+		[]string{avroRecord(`{"name":"x","type":["null","int"]}`), avroRecord(`{"name":"x","type":"null"}`)},
+		[]string{"x x integer", "x_2 x json"},
+		[]releasedRow{storeCells(1, int64(1)), storeCells(2)},
+		`{"x":2}`, "x long", "1; (null); 2",
+	},
+	{
+		"records of a union that shared a column of JSON", schema.Avro,
+		[]string{`[` + nestedRecord("A", `{"name":"no","type":"long"}`) + `,` +
+			nestedRecord("B", `{"name":"no","type":"string"}`) + `]`},
+		[]string{"no no json", "_type _type string"},
+		[]releasedRow{storeCells(1, "9", "A"), storeCells(1, `"r1"`, "B")},
+		`{"no":"r2"}`, "no string, _type string", `9 A; "r1" B; "r2" B`,
+	},
+	{
 		"a union that is in the column value", schema.Avro,
 		[]string{`["string",` + avroRecord(`{"name":"n","type":"int"}`) + `]`},
 		[]string{"value value json"},

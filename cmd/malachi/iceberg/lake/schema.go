@@ -80,7 +80,8 @@ func (e *evolution) extendFields(fields []iceberg.NestedField, columns []*rows.C
 		position := slices.IndexFunc(fields, func(f iceberg.NestedField) bool { return f.Name == name })
 		if position < 0 {
 			position = next
-			fields = slices.Insert(fields, position, iceberg.NestedField{ID: e.takeID(), Name: name})
+			added := iceberg.NestedField{ID: e.takeID(), Name: name, Doc: findFormerDoc(fields, columns, c)}
+			fields = slices.Insert(fields, position, added)
 		}
 		if !c.IsRetired {
 			next = position + 1
@@ -99,6 +100,23 @@ func (e *evolution) extendFields(fields []iceberg.NestedField, columns []*rows.C
 		}
 	}
 	return fields, nil
+}
+
+// findFormerDoc returns the comment on a field that a column replaces, or "".
+func findFormerDoc(fields []iceberg.NestedField, columns []*rows.Column, successor *rows.Column) string {
+	columns = slices.DeleteFunc(slices.Clone(columns), isRecordColumn) // Into does not count them
+	position := slices.Index(columns, successor)
+	for _, c := range columns {
+		if !c.IsRetired || c.Into != position+1 {
+			continue
+		}
+		for _, f := range fields {
+			if f.ID == c.ID && f.Doc != "" && !strings.HasPrefix(f.Doc, docPrefix) {
+				return f.Doc
+			}
+		}
+	}
+	return ""
 }
 
 // findForeignField returns the path of a field in a column's type that has no column, or "".
@@ -146,12 +164,15 @@ func renameFields(fields []iceberg.NestedField, columns []*rows.Column) (renamed
 	return renamed, nil
 }
 
+// isRecordColumn reports whether a column is one of the record's own, which have no field.
+func isRecordColumn(c *rows.Column) bool { return c.Field == "" && len(c.Sources) == 0 }
+
 // describeColumn returns the doc of a column. It keeps one that someone else has written.
 func describeColumn(c *rows.Column, doc string) string {
 	switch {
 	case doc != "" && !strings.HasPrefix(doc, docPrefix):
 		return doc
-	case c.Name == c.Field || len(c.Field)+len(c.Sources) == 0: // the record's own columns have no field
+	case c.Name == c.Field || isRecordColumn(c):
 		return ""
 	}
 	return docPrefix + `"` + c.Field + `".`

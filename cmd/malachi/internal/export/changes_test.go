@@ -188,6 +188,13 @@ func TestExportStopsOnlyIfItsFilesCanBeOutdated(t *testing.T) {
 			versions: [][]string{{enumFile("B = 1;")}, {enumFile("C = 1;"), `{"s":"C"}`}}, stopsAt: "renames symbols",
 		},
 		{
+			name: "a large default", format: schema.JSON, stopsAt: "with a default",
+			versions: [][]string{
+				{jsonObject(false, ""), `{"n":1}`},
+				{jsonObject(false, `,"s":{"type":"string","default":"`+strings.Repeat("x", 5000)+`"}`), `{}`},
+			},
+		},
+		{
 			name: "an open object of 0.8.0", format: schema.JSON, released: []string{"n integer"},
 			versions: [][]string{{jsonObject(true, "")}, {jsonObject(true, member), `{"m":1}`}}, stopsAt: "undeclared",
 		},
@@ -299,5 +306,16 @@ func TestNewExportLeavesARemovedFieldsNameToTheFirstType(t *testing.T) {
 	check(t, exportSubject(t, bucket, &all, records))
 	if got := readFieldCells(t, bucket); !strings.HasPrefix(got, `"x":1`) || !strings.HasSuffix(got, `"x_2":"b"`) {
 		t.Errorf("got %s, want the second type's field in x_2", got)
+	}
+}
+
+func TestExportReportsAnEarlierMemberThatDoesNotFit(t *testing.T) {
+	var all schemas
+	early := all.encode(t, schema.JSON, jsonObject(true, ""), `{"m":2.5}`)
+	late := all.encode(t, schema.JSON, jsonObject(true, `,"m":{"type":"integer"}`), `{"m":1}`)
+	bucket := memstore.New(memstore.Config{})
+	check(t, exportSubject(t, bucket, &all, slices.Concat(early, late)))
+	if got := bytes.Join(readFiles(t, bucket), nil); bytes.Count(got, []byte(rows.MisfitError)) != 1 {
+		t.Errorf("got %s, want an error in the first row", got)
 	}
 }

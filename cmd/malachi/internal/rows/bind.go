@@ -16,7 +16,7 @@ const (
 	maxColumns = 2000
 	// maxColumnDepth is the level at which a value becomes JSON text.
 	maxColumnDepth = 20
-	// maxBindings bounds the fields that are looked at for one schema.
+	// maxBindings bounds the fields and aliases that are looked at for one schema.
 	maxBindings = 5 * maxColumns
 	// maxNameBytes is the longest name of a field that gets a column.
 	maxNameBytes = 255
@@ -45,6 +45,12 @@ type binding struct {
 	enum, declared *Enum
 	// fields has nil for a declared field without a column.
 	fields map[string]*binding
+	// branches, if not nil, has a binding for each type of a union, because fields of the same name
+	// have different ones. The member typeField names a record's type.
+	branches  map[string]*binding
+	typeField string
+	// hasUnknownBranch marks a union of JSON objects, which do not say whose fields they have.
+	hasUnknownBranch bool
 	// defaults are the fields whose absence means the cell absent.
 	defaults    []*binding
 	absent      any
@@ -84,9 +90,9 @@ type binder struct {
 	past   past
 	say    func(format string, args ...any)
 
-	free, freeSymbols, bindings int
-	enclosing                   []*shape.Type
-	depth                       int
+	free, freeSymbols, freeDefaultBytes, bindings int
+	enclosing                                     []*shape.Type
+	depth                                         int
 
 	hasChanged, hasWarnedOfSymbols bool
 	// err is the first change that the format cannot follow.
@@ -97,6 +103,7 @@ type binder struct {
 // valueField. It returns nil if there are too many columns.
 func (b *binder) bindValue(declared *shape.Type) (bound *binding) {
 	b.free, b.freeSymbols = maxColumns+1-b.root.count(), maxSymbols-b.countSymbols()
+	b.freeDefaultBytes = maxLargeDefaultBytes - b.countLargeDefaults()
 	if hasFields(declared) {
 		bound = b.bind(&b.root, declared, "")
 	} else {
@@ -148,6 +155,8 @@ func (b *binder) resolve(leaf shape.Kind, t *shape.Type) (*shape.Type, []*shape.
 	// A column that an earlier version made for a decimal keeps its kind, and so stays filled.
 	mayBeDecimal := leaf != shape.String && leaf != shape.Record && b.depth > 0
 	switch t = shape.Merge(alternatives); {
+	case len(alternatives) == 0:
+		t = &shape.Type{Kind: shape.Null}
 	case mayBeDecimal && t.IsDecimal:
 		t = &shape.Type{Kind: shape.Decimal, Scale: widestScale}
 	case mayBeDecimal && t.Kind == shape.Decimal && t.Precision == unknownPrecision && t.Scale <= widestScale:
@@ -166,6 +175,8 @@ func (b *binder) sketch(leaf shape.Kind, declared *shape.Type) *Column {
 	t, alternatives := b.resolve(leaf, declared)
 	c := &Column{Kind: t.Kind, Scale: t.Scale, PerSecond: t.PerSecond, Enums: b.describeEnum(t)}
 	switch {
+	case t.Kind == shape.Null:
+		c.Kind, c.IsNull = shape.JSON, true
 	case t.Kind == shape.Record && len(t.Fields) == 0:
 		c.Kind, c.IsEmpty = shape.JSON, true
 	case t.Kind == shape.List || t.Kind == shape.Map:
@@ -192,6 +203,10 @@ func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
 		out.enum, out.declared = e, &Enum{Symbols: t.Symbols}
 	}
 	switch {
+	case t.Kind == shape.Null:
+		return out
+	case c.IsNull: // it takes only JSON
+		c.IsNull = false
 	case c.Kind == shape.String && t.Kind != shape.String:
 		c.IsText = true
 	case c.Kind == shape.List && t.Kind != shape.List:
@@ -209,34 +224,33 @@ func (b *binder) bind(c *Column, declared *shape.Type, path string) *binding {
 	return out
 }
 
-// bindRecord binds the fields of each record type that a value can have. Fields of the same name
-// have the type that they have in merged.
+// bindRecord binds the fields of each record type that a value can have.
 func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []*shape.Type) {
 	record.fields = map[string]*binding{}
-	types := map[string]*shape.Type{}
 	for _, f := range merged.Fields {
-		record.fields[f.Name], types[f.Name] = nil, f.Type
+		record.fields[f.Name] = nil
 	}
 	recordTypes := splitUnion(merged, alternatives)
+	record.hasUnknownBranch = len(alternatives) > 1 && b.family >= 0 && b.versions().Type == schema.JSON
+	groups, branches := b.groupFields(record.column, recordTypes), map[string]*binding{}
 	for _, t := range recordTypes {
-		if b.bindings += len(t.Fields) / 16; b.bindings > maxBindings {
+		if b.bindings += len(t.Fields)/16 + countAliases(t); b.bindings > maxBindings {
 			return
 		}
+		branch := &binding{column: record.column, path: record.path, fields: map[string]*binding{}}
+		branches[t.Name] = branch
 		m := b.newMatcher(record.column, t, len(recordTypes) == 1)
-		for i, position := range m.match(types) {
+		for i, position := range m.match(groups) {
 			f := &t.Fields[i]
-			path := joinPath(record.path, f.Name)
-			if position >= 0 {
-				position = m.joinNamesake(position, f, path)
+			bound, position := m.bindInGroup(position, f, groups[f], joinPath(record.path, f.Name))
+			branch.fields[f.Name] = bound
+			if first := record.fields[f.Name]; first == nil {
+				record.fields[f.Name] = bound
+			} else if first != bound {
+				record.branches, record.typeField = branches, t.Fields[len(t.Fields)-1].Name
 			}
-			bound := record.fields[f.Name]
-			if bound == nil { // otherwise another record type has a field of this name
-				if bound = m.bindField(position, f, types[f.Name], path); bound == nil {
-					continue
-				}
-				record.fields[f.Name], position = bound, m.findPrimary(bound.index)
-			} else if position < 0 {
-				position = m.findPrimary(bound.index)
+			if bound == nil {
+				continue
 			}
 			absent := m.claim(position, f, bound)
 			if absent != nil && len(recordTypes) == 1 { // the records of a union omit no field of their own
@@ -258,21 +272,12 @@ func (b *binder) bindRecord(record *binding, merged *shape.Type, alternatives []
 	}
 }
 
-// splitUnion returns the named records of a union, each with the field for its name, or else
-// the one merged record.
-func splitUnion(merged *shape.Type, alternatives []*shape.Type) (types []*shape.Type) {
-	last := alternatives[len(alternatives)-1]
-	if last.Name != "" || len(last.Fields) != 1 || !last.Fields[0].IsTypeName {
-		return []*shape.Type{merged}
+func countAliases(t *shape.Type) int {
+	n := len(t.Aliases)
+	for _, f := range t.Fields {
+		n += len(f.Aliases)
 	}
-	for _, t := range alternatives {
-		if t.Name != "" {
-			named := *t
-			named.Fields = append(slices.Clip(t.Fields), shape.NewTypeField(last.Fields[0].Name, t.Name))
-			types = append(types, &named)
-		}
-	}
-	return types
+	return n
 }
 
 func joinPath(record, field string) string {
@@ -372,12 +377,13 @@ func (c *Column) makeNew() {
 
 // widenColumn replaces the column at a position.
 func (m *matcher) widenColumn(position int, wider *Column, declared *shape.Type, path string) *binding {
-	leaf := wider.findLeaf()
-	losesType := (leaf.IsText && len(leaf.Enums) == 0) || leaf.isAnyJSON()
+	old, leaf := m.record.Fields[position], wider.findLeaf()
+	isUntyped := (leaf.IsText && len(leaf.Enums) == 0) || leaf.isAnyJSON()
+	losesType := isUntyped && !old.findLeaf().isAnyJSON()
 	if m.mode == claimsOnly || (m.mode == widensOnly && losesType) {
 		return nil
 	}
-	old, bound := m.record.Fields[position], m.bind(wider, declared, path)
+	bound := m.bind(wider, declared, path)
 	switch {
 	case bound == nil:
 	case old.isNew, m.past == hasNoRows, m.format != Iceberg && isPromotion(old, wider):
@@ -397,6 +403,8 @@ func (c *Column) describeType() string {
 	switch {
 	case c.IsEmpty:
 		return "empty record"
+	case c.IsNull:
+		return "null"
 	case c.Items != nil:
 		return string(c.Kind) + " of " + c.Items.describeType()
 	}
@@ -407,6 +415,11 @@ func (c *Column) describeType() string {
 // default.
 func bindStored(c *Column) *binding {
 	b := &binding{column: c, kind: c.Kind}
+	if c.IsNull {
+		b.kind = shape.Null
+	} else if c.IsText {
+		b.kind = shape.JSON
+	}
 	if c.Items != nil {
 		b.items = bindStored(c.Items)
 	}
@@ -414,16 +427,19 @@ func bindStored(c *Column) *binding {
 		return b
 	}
 	b.fields = map[string]*binding{}
+	var fields []*binding
 	for i, f := range c.Fields {
 		if f.Into != 0 {
 			continue
 		}
 		field := bindStored(f)
 		field.index, b.fields[f.Field] = i, field
+		fields = append(fields, field)
 		for _, s := range f.Sources {
 			b.fields[s.Field] = cmp.Or(b.fields[s.Field], field)
 		}
 	}
+	bindStoredBranches(b, fields)
 	return b
 }
 

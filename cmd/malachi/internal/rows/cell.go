@@ -65,6 +65,8 @@ type cellReader struct {
 	misfit    string
 	// hasUndeclared means that the value has a member that its schema does not declare.
 	hasUndeclared bool
+	// mayBeUndeclared is set within a member that may only have the name of another branch's field.
+	mayBeUndeclared bool
 	// isRounded means that a cell has fewer digits than its value.
 	isRounded  bool
 	keepsNanos bool // of times, in this file format
@@ -82,6 +84,16 @@ func (r *cellReader) noteMisfit(path string) {
 	}
 }
 
+// noteOtherType notes a value that does not have its field's type. If the member's own branch had
+// declared the field, the value would not be valid.
+func (r *cellReader) noteOtherType(path string) {
+	if r.mayBeUndeclared {
+		r.hasUndeclared = true
+	} else {
+		r.noteMisfit(path)
+	}
+}
+
 // read consumes one value.
 func (r *cellReader) read(b *binding) any {
 	switch next, to := r.in.PeekKind(), b.column.Kind; {
@@ -89,12 +101,16 @@ func (r *cellReader) read(b *binding) any {
 		_ = r.in.SkipValue()
 		return nil
 	case r.size > maxValueBytes:
+		r.noteMisfit(b.path)
+	case b.kind == shape.Null:
 	case to == shape.JSON, to == shape.String && b.kind != shape.String && (next == '{' || next == '['):
 		text, _ := r.in.ReadValue()
 		r.size += 2 * len(text)
 		return string(text)
 	case to == shape.List && b.kind != shape.List:
 		return []any{r.read(b.items)}
+	case to == shape.Record && next == '{' && b.branches != nil:
+		return r.readBranch(b)
 	case to == shape.Record && next == '{':
 		return r.readRecord(b)
 	case to == shape.List && next == '[', to == shape.Map && next == '{':
@@ -109,15 +125,17 @@ func (r *cellReader) read(b *binding) any {
 		r.size += len(text)
 		return r.parse(b, text, next)
 	}
-	r.noteMisfit(b.path)
+	r.noteOtherType(b.path)
 	_ = r.in.SkipValue()
 	return nil
 }
 
 func (r *cellReader) parse(b *binding, text string, kind jsontext.Kind) any {
 	cell := parseScalar(b, text, kind)
-	if cell == nil {
+	if cell == nil && kind == '0' && exceedsIntegers(text) {
 		r.noteMisfit(b.path)
+	} else if cell == nil {
+		r.noteOtherType(b.path)
 	}
 	r.isRounded = r.isRounded || (kind != 't' && kind != 'f' && r.rounds(cell, text))
 	return cell
@@ -155,6 +173,8 @@ func (r *cellReader) readRecord(b *binding) []any {
 	for _, field := range b.defaults {
 		cells[field.index], r.size = field.absent, r.size+field.absentBytes
 	}
+	outer := r.mayBeUndeclared
+	r.mayBeUndeclared = outer || b.hasUnknownBranch
 	for _, _ = r.in.ReadToken(); r.hasMore(); {
 		token, _ := r.in.ReadToken()
 		name := token.String()
@@ -172,6 +192,7 @@ func (r *cellReader) readRecord(b *binding) []any {
 		_ = r.in.SkipValue()
 	}
 	_, _ = r.in.ReadToken()
+	r.mayBeUndeclared = outer
 	return cells
 }
 

@@ -25,6 +25,8 @@ type Column struct {
 	PerSecond int64 `json:"per_second,omitempty"`
 	// IsEmpty marks the JSON of a record without fields, which Parquet has no type for.
 	IsEmpty bool `json:"empty,omitempty"`
+	// IsNull marks the JSON of a field that has only had the type null. Any other type replaces it.
+	IsNull bool `json:"null,omitempty"`
 	// IsText marks a string that also has values of other types. No wider type follows it.
 	IsText bool      `json:"text,omitempty"`
 	Fields []*Column `json:"fields,omitempty"`
@@ -52,6 +54,8 @@ type Column struct {
 	// Strays are the exceptions to Into, whose cells a rewrite moves to their own fields' columns.
 	Strays []Stray `json:"strays,omitempty"`
 
+	// reserved has the names of the fields that other engines have added to a table's record.
+	reserved []string
 	// wasUnclaimed means that only 0.8.0 had filled the column when the mapping was restored.
 	wasUnclaimed bool
 	// isNew means that no row has the column yet, so it can change freely.

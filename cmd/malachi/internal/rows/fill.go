@@ -37,8 +37,7 @@ func (c *Column) findTypeName() int {
 // Outcome says what Fill has done to a row.
 type Outcome struct {
 	HasChanged bool
-	// HasMisfit means that a cell is out of the range of its new column, or that the defaults would
-	// make the row too large.
+	// HasMisfit means that a value does not fit its new column, or that the defaults are too large.
 	HasMisfit bool
 	// AddedBytes is the size of the cells that were filled.
 	AddedBytes int
@@ -55,12 +54,14 @@ func (f *Filler) Fill(row []any) (_ []any, outcome Outcome) {
 	text, hasText := row[valueCell].(string)
 	problem, _ := row[errorCell].(string)
 	v.checksText = f.repairs && hasText && strings.HasSuffix(problem, ReleasedError)
+	v.retries = !f.repairs && hasText && v.isOpen() && strings.HasSuffix(problem, MisfitError)
 	var json []byte
 	if id != 0 && (v.checksText || v.isOpen()) {
 		json = []byte(cmp.Or(text, v.findWrappedJSON(fields)))
 	}
 	filled := v.fillFields(fields, json)
-	isFalseError := v.checksText && v.isExplained && !v.hasMisfit && hasAnyCell(filled, v.hasDeclared)
+	fits := !v.hasMisfit && !v.hasLost && hasAnyCell(filled, v.hasDeclared)
+	isFalseError := (v.checksText || v.retries) && v.isExplained && fits
 	isNewError := v.hasLost && problem == ""
 	if !v.hasChanged && !isFalseError && !isNewError {
 		return row, outcome
@@ -72,8 +73,8 @@ func (f *Filler) Fill(row []any) (_ []any, outcome Outcome) {
 	switch {
 	case isNewError:
 		next[errorCell] = describeField(v.lost) + " " + MisfitError
-	case isFalseError && !v.hasLost:
-		next[errorCell] = cutReleasedError(problem)
+	case isFalseError:
+		next[errorCell] = cutValueError(problem)
 	}
 	return next, Outcome{HasChanged: true, HasMisfit: isNewError, AddedBytes: v.addedBytes}
 }
@@ -109,6 +110,8 @@ type versionFiller struct {
 	repairs bool
 	// checksText compares the cells with the JSON, for a repair.
 	checksText bool
+	// retries reads the members again that did not fit, because their columns can now be wider.
+	retries bool
 	// omitsAdded is set for a row that its defaults would make too large.
 	omitsAdded bool
 	// wrapper is the position of valueField if the version has no other field, and otherwise -1.
@@ -144,6 +147,8 @@ type addedField struct {
 	absent   any
 	// isDeclared means that the version has the field after all, but 0.8.0 ignored its default.
 	isDeclared bool
+	// isRemoved means that only earlier versions have the field.
+	isRemoved bool
 }
 
 func (m *Mapping) newVersionFiller(family int, id schema.ID) *versionFiller {
@@ -202,14 +207,34 @@ func (v *versionFiller) fill(c *Column, cell any, json jsontext.Value, isDue boo
 		cell = v.recoverCell(c, json)
 		v.hasChanged = v.hasChanged || cell != nil
 		return cell, cell != nil
+	case cell == nil && v.retries:
+		cell = v.retryCell(c, json, isDue)
+		return cell, cell != nil
 	case cell != nil && v.repairs && c.findEnum(v.family) != nil:
 		return v.nameNumber(c, cell)
-	case !isNested || (c.findLeaf().Kind != shape.Record && !v.repairs):
+	case !isNested || (c.findLeaf().Kind != shape.Record && !v.repairs && !v.retries):
 		return cell, false
 	case c.Kind == shape.Record:
 		return v.fillRecord(c, cells, json, isDue)
 	}
 	return v.fillItems(c, cells, json, isDue)
+}
+
+// retryCell returns the cell for a member that did not fit an earlier column, or nil.
+func (v *versionFiller) retryCell(c *Column, member jsontext.Value, isDue bool) (cell any) {
+	if member == nil || member.Kind() == 'n' {
+		return nil
+	}
+	if isDue {
+		cell = readWhole(v.bindStored(c), string(member))
+	}
+	if cell == nil {
+		v.hasMisfit = true
+		return nil
+	}
+	v.isExplained, v.hasChanged = true, true
+	v.addedBytes += len(member) + cellOverhead
+	return cell
 }
 
 func (v *versionFiller) fillItems(c *Column, cells []any, text jsontext.Value, isDue bool) (_ []any, hasChanged bool) {
@@ -259,15 +284,19 @@ func (v *versionFiller) fillRecord(c *Column, cells []any, json jsontext.Value, 
 		if out.get(a.position) != nil || !(isDue || field.IsPending) || hasMember {
 			continue
 		}
-		cell, size := a.absent, len(a.source.Default)
+		cell, size, isExpected := a.absent, len(a.source.Default), a.source.IsDefaultLost
 		if member := members[a.source.Field]; member != nil && v.isOpen() {
 			cell, size = readWhole(v.bindStored(field), string(member)), len(member)
-			v.isExplained = true
+			// The member of a removed field is undeclared, and so can have any type.
+			isExpected = member.Kind() != 'n' && !a.isRemoved
+			v.isExplained = v.isExplained || cell != nil || v.checksText
 			delete(members, a.source.Field)
 		}
 		if cell != nil {
 			out.set(a.position, cell)
 			v.addedBytes += size + cellOverhead
+		} else if isExpected {
+			v.hasLost, v.lost = true, field.Field
 		}
 	}
 	for i, field := range c.Fields {
@@ -360,7 +389,7 @@ func (v *versionFiller) planRecord(c *Column, cells []any) []addedField {
 		if s == nil {
 			continue
 		}
-		a := addedField{position: i, source: s, isDeclared: isDeclared}
+		a := addedField{position: i, source: s, isDeclared: isDeclared, isRemoved: !isDeclared && s.Since == 0}
 		if s.Default != "" {
 			a.absent = readWhole(v.bindStored(field), s.Default)
 		}
@@ -379,7 +408,7 @@ func (v *versionFiller) findLacking(c *Column, typeName string) *Source {
 	}
 	added := family.findAddition(sources, v.id)
 	switch {
-	case !v.isOpen() && (added == nil || added.Default == ""):
+	case !v.isOpen() && (added == nil || !added.hasDefault()):
 		return nil
 	case added == nil: // it was removed, but a record can still have the member
 		return &Source{Field: c.Field}

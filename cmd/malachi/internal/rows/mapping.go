@@ -94,6 +94,8 @@ type Source struct {
 	IsAdded bool `json:"added,omitempty"`
 	// Default is the JSON of the cell in the versions before Since that lack the field.
 	Default string `json:"default,omitempty"`
+	// IsDefaultLost means that the default was too large to store, so those versions do not fit.
+	IsDefaultLost bool `json:"default_lost,omitempty"`
 
 	// ownDefaults has the JSON that 0.8.0 has stored as null, by the version that declares it.
 	ownDefaults map[schema.ID]string

@@ -10,10 +10,10 @@ import (
 	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
-// These bound what is stored of a field or a type.
+// A mapping stores every small default, and larger ones up to a total size.
 const (
-	maxDefaultBytes = 4 << 10
-	maxAliases      = 16
+	smallDefaultBytes    = 4 << 10
+	maxLargeDefaultBytes = 256 << 10
 )
 
 // fieldKey identifies a field in one version of a record type.
@@ -79,7 +79,7 @@ func (b *binder) newMatcher(record *Column, declared *shape.Type, isOnlyType boo
 func (m *matcher) followTypeName(isOnlyType bool) {
 	family, known := m.versions(), m.listRecordTypes(m.record, m.family)
 	names := []string{m.typeName}
-	for _, alias := range m.declared.Aliases[:min(len(m.declared.Aliases), maxAliases)] {
+	for _, alias := range m.declared.Aliases {
 		names = append(names, cutNamespace(alias))
 	}
 	for _, name := range names {
@@ -135,10 +135,10 @@ func (m *matcher) isWithin(s *Source) bool {
 
 // match returns the position of each field's column, or -1. A field's own name or number counts
 // before its aliases, and those before the name of another field.
-func (m *matcher) match(types map[string]*shape.Type) []int {
+func (m *matcher) match(groups map[*shape.Field]*fieldGroup) []int {
 	positions := slices.Repeat([]int{-1}, len(m.declared.Fields))
 	for _, find := range []func(*shape.Field) int{
-		m.findByKey, m.followAlias, func(f *shape.Field) int { return m.takeByName(f, types[f.Name]) },
+		m.findByKey, m.followAlias, func(f *shape.Field) int { return m.takeByName(f, groups[f].declared) },
 	} {
 		for i := range positions {
 			if positions[i] >= 0 {
@@ -173,8 +173,8 @@ func (m *matcher) followAlias(f *shape.Field) int {
 	return -1
 }
 
-// takeByName takes any column of the same family, which is widened if necessary. Another family's
-// field of the same name is a different field, and only shares a column that suits both.
+// takeByName takes any column of the same record type, which is widened if necessary. Another
+// type's field of the same name is a different field, and only shares a column that suits both.
 func (m *matcher) takeByName(f *shape.Field, declared *shape.Type) int {
 	second := -1
 	for _, i := range m.byName[f.Name] {
@@ -184,10 +184,8 @@ func (m *matcher) takeByName(f *shape.Field, declared *shape.Type) int {
 		c := m.record.Fields[i]
 		want := m.sketchFor(c, declared)
 		isRelated := slices.ContainsFunc(c.Sources, func(s *Source) bool { return s.Family == m.family })
-		if isRelated || c.suits(want) {
-			if c.isUnclaimed() {
-				c.findLeaf().IsEmpty = want.findLeaf().IsEmpty
-			}
+		if slices.ContainsFunc(c.Sources, m.owns) || (isRelated && c.agrees(want)) || (!isRelated && c.suits(want)) {
+			c.learnMarks(want)
 			return i
 		}
 		if second < 0 && m.mode != claimsOnly && (c.isUnclaimed() || isPromotion(c, widen(c, want))) {
@@ -200,12 +198,18 @@ func (m *matcher) takeByName(f *shape.Field, declared *shape.Type) int {
 // linkDuplicate returns the position of the column for a field's values. If 0.8.0 has split the
 // field, they continue in the column that it chose, until the table is repaired.
 func (m *matcher) linkDuplicate(primary int, f *shape.Field, declared *shape.Type) int {
-	takes := func(i int) bool { return m.record.Fields[i].takes(m.sketchFor(m.record.Fields[i], declared)) }
+	takes := func(i int) bool {
+		c := m.record.Fields[i]
+		want := m.sketchFor(c, declared)
+		// Every column takes null, but 0.8.0 has made one of JSON for it.
+		return c.takes(want) && (!want.findLeaf().IsNull || c.tookInRelease(want))
+	}
 	if m.record.Fields[primary].Field == f.Name && takes(primary) {
 		return primary
 	}
 	for _, i := range m.byName[f.Name] {
 		if c := m.record.Fields[i]; c.isUnclaimed() && !m.isClaimed[i] && takes(i) {
+			c.learnMarks(m.sketchFor(c, declared))
 			c.Into = primary + 1
 			if m.format != Iceberg { // a table lists its faults
 				m.say("warning: the earlier files have the field %q in the columns %q and %q, and so will the later "+
@@ -291,9 +295,9 @@ func (m *matcher) claim(position int, f *shape.Field, bound *binding) (absent an
 		s.Field = f.Name
 	}
 	if versions.precedes(m.id, s.Since) {
-		s.Since, s.Default = m.id, ""
+		s.Since, s.Default, s.IsDefaultLost = m.id, "", false
 		if bound.column == c {
-			s.Default = m.limitDefault(formatDefault(c, absent), bound.path)
+			m.storeDefault(s, formatDefault(c, absent))
 		}
 	}
 	m.addAliases(position, f)
@@ -313,18 +317,37 @@ func (m *matcher) addSource(position int, s *Source) *Source {
 	return s
 }
 
-func (m *matcher) limitDefault(text, path string) string {
-	if len(text) > maxDefaultBytes {
-		m.say("warning: the default of the field %q exceeds %d bytes, so rows of earlier versions have null instead",
-			path, maxDefaultBytes)
-		return ""
+// storeDefault keeps the JSON of a field's default, or else notes that it is too large.
+func (b *binder) storeDefault(s *Source, text string) {
+	switch {
+	case len(text) <= smallDefaultBytes:
+		s.Default = text
+	case len(text) <= b.freeDefaultBytes:
+		s.Default, b.freeDefaultBytes = text, b.freeDefaultBytes-len(text)
+	default:
+		s.IsDefaultLost = true
 	}
-	return text
 }
+
+// countLargeDefaults returns the bytes that count towards maxLargeDefaultBytes.
+func (m *Mapping) countLargeDefaults() (bytes int) {
+	m.root.visitRecords("", func(record *Column, _ string) {
+		for _, c := range record.Fields {
+			for _, s := range c.Sources {
+				if len(s.Default) > smallDefaultBytes && !c.IsRetired {
+					bytes += len(s.Default)
+				}
+			}
+		}
+	})
+	return bytes
+}
+
+func (s *Source) hasDefault() bool { return s.Default != "" || s.IsDefaultLost }
 
 // addAliases lets earlier versions find the column if their records come later.
 func (m *matcher) addAliases(position int, f *shape.Field) {
-	for _, alias := range f.Aliases[:min(len(f.Aliases), maxAliases)] {
+	for _, alias := range f.Aliases {
 		isDeclared := slices.ContainsFunc(m.declared.Fields, func(f shape.Field) bool { return f.Name == alias })
 		if !isDeclared && len(alias) <= maxNameBytes && !m.isFormerNameKnown(alias, position) {
 			m.addSource(position, &Source{Field: alias, Until: m.id})
@@ -348,7 +371,7 @@ func (m *matcher) fillStoredRows(c *Column, added *Source, path string) {
 	// The rows of a later version can have the member too. A new export would stop again for them.
 	fillsLaterRows := m.format == Iceberg && !m.record.isNew
 	switch {
-	case m.hasEarlierRows && added.Default != "":
+	case m.hasEarlierRows && added.hasDefault():
 		m.rewrite("adds the field %q with a default", path)
 	case (m.hasEarlierRows || fillsLaterRows) && m.versions().HasUndeclared:
 		m.rewrite("adds the field %q, which earlier records can have as an undeclared member", path)

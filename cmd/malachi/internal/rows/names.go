@@ -71,12 +71,31 @@ func (m *Mapping) listHolders(record *Column) map[string]*Column {
 			holders[foldCase(c.Name)] = c
 		}
 	}
+	for _, name := range record.reserved {
+		holders[foldCase(name)] = nil
+	}
 	if record == &m.root {
 		for _, name := range m.format.listReservedNames() {
 			holders[name] = nil
 		}
 	}
 	return holders
+}
+
+// Record returns the record whose fields are Columns.
+func (m *Mapping) Record() *Column { return &m.root }
+
+// ReserveNames keeps the fields of a record out of the columns that other engines have added to a
+// table. A pending column whose name such a column has taken meanwhile gets a number.
+func (m *Mapping) ReserveNames(record *Column, names []string) {
+	record.reserved = names
+	holders := m.listHolders(record)
+	for _, c := range record.Fields {
+		if c.IsPending && !c.IsRetired && holders[foldCase(c.Name)] == nil {
+			c.Name = findFreeName(holders, c.Name)
+			holders[foldCase(c.Name)] = c
+		}
+	}
 }
 
 // findUsurper returns the column that must give its name to c, or nil.

@@ -74,7 +74,8 @@ func appendCells(b []byte, c *Column, cells []any, name naming) []byte {
 				break
 			}
 			element = c.Fields[i]
-			if cells[i] == nil && (element.IsRetired || element.IsPending) { // the field has another column
+			// Another column can have the member of this name.
+			if cells[i] == nil && (element.IsRetired || element.IsPending || name(element) != element.Name) {
 				continue
 			}
 		}

@@ -79,6 +79,25 @@ func (c *Column) tookInRelease(want *Column) bool {
 		isPair(shape.Integer, shape.Unsigned) || isPair(shape.String, shape.Bytes)
 }
 
+// learnMarks notes what the JSON in a column of 0.8.0 stands for, which that release did not store.
+func (c *Column) learnMarks(want *Column) {
+	if c.isUnclaimed() && c.tookInRelease(want) {
+		leaf := c.findLeaf()
+		leaf.IsEmpty, leaf.IsNull = want.findLeaf().IsEmpty, want.findLeaf().IsNull
+	}
+}
+
+// listReleasedJSON returns the fields of a record for which 0.8.0 has made a column of any JSON.
+func (c *Column) listReleasedJSON() map[string]bool {
+	names := map[string]bool{}
+	for _, f := range c.Fields {
+		if f.Released != "" && f.findLeaf().isAnyJSON() {
+			names[f.Released] = true
+		}
+	}
+	return names
+}
+
 // noteStrays finds the fields of a bound record whose names lead to other fields' columns.
 func (m *matcher) noteStrays(record *binding) {
 	for _, f := range m.declared.Fields {

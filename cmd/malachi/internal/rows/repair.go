@@ -83,7 +83,7 @@ func (m *Mapping) lacksDefault(record, c *Column, schemas []schema.ID) bool {
 		if slices.ContainsFunc(schemas, func(id schema.ID) bool { return added.ownDefaults[id] != "" }) {
 			return true
 		}
-		return added.Default != "" && slices.ContainsFunc(schemas, func(id schema.ID) bool {
+		return added.hasDefault() && slices.ContainsFunc(schemas, func(id schema.ID) bool {
 			hasRecord := func(other *Column) bool {
 				return family.hasField(other.listSources(added.Family, added.Record), id)
 			}
@@ -250,9 +250,9 @@ func (m *Mapping) mergeSources(c, other *Column) {
 	}
 }
 
-// textFindings say what the JSON of a row with ReleasedError has beyond its cells.
+// textFindings say what the JSON of a row with an error has beyond its cells.
 type textFindings struct {
-	// isExplained means that it has something for which 0.8.0 set a false error.
+	// isExplained means that it has something that has caused the error, but need not.
 	isExplained bool
 	// hasMisfit means that it has a declared field that still does not fit its column.
 	hasMisfit bool
@@ -311,10 +311,10 @@ func hasAnyCell(cells []any, hasDeclared bool) bool {
 	return !hasDeclared || slices.ContainsFunc(cells, func(cell any) bool { return cell != nil })
 }
 
-// cutReleasedError returns the cell that has only a row's other errors.
-func cutReleasedError(problem string) any {
-	if rest := strings.TrimSuffix(strings.TrimSuffix(problem, ReleasedError), "; "); rest != "" {
-		return rest
+// cutValueError returns the cell that has only the error of a row's key.
+func cutValueError(problem string) any {
+	if end := strings.LastIndex(problem, "; "); end >= 0 && strings.HasPrefix(problem, "key: ") {
+		return problem[:end]
 	}
 	return nil
 }

@@ -234,7 +234,7 @@ func (c *Converter) readFields(r *cellReader, record *client.Record, json []byte
 		cells = t.filler.fillFields(cells, json)
 		r.size += t.filler.addedBytes
 		if t.filler.hasLost {
-			r.noteMisfit("")
+			r.noteMisfit(t.filler.lost)
 		}
 	}
 	return cells

@@ -106,6 +106,12 @@ func parseLooseInteger(text string) any {
 	return nil
 }
 
+// exceedsIntegers reports whether a number is beyond 64 bits, which JSON Schema allows.
+func exceedsIntegers(text string) bool {
+	f, _ := strconv.ParseFloat(text, 64) // it is infinite if it is out of range
+	return math.Abs(f) >= math.MaxInt64
+}
+
 func parseDecimal(text string, scale int) any {
 	whole, fraction, _ := strings.Cut(text, ".")
 	if len(fraction) != scale || len(strings.TrimLeft(whole+fraction, "-0")) > DecimalDigits {

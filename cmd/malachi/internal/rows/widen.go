@@ -4,6 +4,7 @@ package rows
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/malachilog/malachi/internal/schema"
@@ -34,7 +35,25 @@ func (c *Column) suits(other *Column) bool {
 	return c.takes(other) && ((leaf != shape.String && leaf != shape.JSON) || leaf == other.findLeaf().Kind)
 }
 
-func (c *Column) isAnyJSON() bool { return c.Kind == shape.JSON && !c.IsEmpty }
+// agrees reports whether the fields of two record types of a family can share a column.
+func (c *Column) agrees(other *Column) bool {
+	return c.IsNull || other.IsNull || c.classify() == other.classify()
+}
+
+// classify returns the same name for the types that keep their meaning in one column.
+func (c *Column) classify() string {
+	switch {
+	case c.Items != nil:
+		return string(c.Kind) + " of " + c.Items.classify()
+	case c.isRecord():
+		return "record"
+	case c.Kind == shape.Integer || c.Kind == shape.Double:
+		return "number"
+	}
+	return fmt.Sprint(c.describeType(), " ", c.Scale)
+}
+
+func (c *Column) isAnyJSON() bool { return c.Kind == shape.JSON && !c.IsEmpty && !c.IsNull }
 
 func (c *Column) isRecord() bool { return c.Kind == shape.Record || c.IsEmpty }
 
@@ -53,6 +72,12 @@ func widen(have, want *Column) *Column {
 		return &Column{Kind: kind, Items: items}
 	}
 	switch {
+	case want.IsNull, have.IsNull && want.isAnyJSON():
+		return have
+	case have.IsNull:
+		return want
+	case have.isAnyJSON() && want.Kind == shape.String: // quotes would make its comparisons false
+		return &Column{Kind: shape.String, IsText: true}
 	case have.isAnyJSON():
 		return have
 	case have.Kind == want.Kind && have.Items != nil:
@@ -130,7 +155,9 @@ func (c *Column) withType(t *Column) *Column {
 
 // copyType returns a column without a name. Nothing in it is retired, or has an ID.
 func copyType(c *Column) *Column {
-	copied := &Column{Kind: c.Kind, Scale: c.Scale, PerSecond: c.PerSecond, IsEmpty: c.IsEmpty, IsText: c.IsText}
+	copied := &Column{
+		Kind: c.Kind, Scale: c.Scale, PerSecond: c.PerSecond, IsEmpty: c.IsEmpty, IsNull: c.IsNull, IsText: c.IsText,
+	}
 	if c.Items != nil {
 		copied.Items = copyType(c.Items)
 	}
@@ -175,6 +202,9 @@ func (o origin) convertCell(cell any, from, to *Column) (_ any, isExact bool) {
 		return nil, true
 	case to.Kind == shape.JSON:
 		return string(appendCell(nil, from, cell, byField)), true
+	case from.IsNull: // another engine has set the cell
+		converted := readStored(to, cell.(string))
+		return converted, converted != nil
 	case to.Kind == shape.List && from.Kind != shape.List:
 		if from.isImplicitZero(cell) {
 			return []any{}, true
