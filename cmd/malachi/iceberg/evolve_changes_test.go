@@ -8,6 +8,9 @@ import (
 	"slices"
 )
 
+// addsPlainField is the name of a change.
+const addsPlainField = "add a field without a default"
+
 // schemaChange is one kind of change.
 type schemaChange struct {
 	name string
@@ -27,7 +30,7 @@ func listSchemaChanges() []schemaChange {
 		{"rename a field", weights{avro: 4, protobuf: 2}, (*g).renameField, false},
 		{"swap two names", weights{protobuf: 1}, (*g).swapNames, true},
 		{"remove a field", weights{avro: 1, protobuf: 1, json: 2}, (*g).removeField, false},
-		{"add a field without a default", weights{avro: 1, protobuf: 1, json: 1}, (*g).addFieldWithoutDefault, false},
+		{addsPlainField, weights{avro: 1, protobuf: 1, json: 1}, (*g).addFieldWithoutDefault, false},
 		{"allow or forbid null", weights{avro: 1, protobuf: 1, json: 1}, (*g).toggleNull, false},
 		{"turn an integer into a double", weights{avro: 3, json: 4}, (*g).widenToDouble, false},
 		{"add a field with a default", weights{avro: 2, protobuf: 1, json: 2}, (*g).addFieldWithDefault, true},

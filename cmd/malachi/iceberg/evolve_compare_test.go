@@ -23,18 +23,24 @@ var columnTypes = map[modelKind][]string{
 // readableName matches the names that a column can have as they are, in any script.
 var readableName = regexp.MustCompile(`^[\p{Ll}\p{Lo}][\p{Ll}\p{Lo}\p{M}0-9_]*$`)
 
+// nameNumber matches the number that a column gets if its field's name is taken.
+var nameNumber = regexp.MustCompile(`_\d+$`)
+
 // columnComparer lists the differences of one table or export.
 type columnComparer struct{ isExport bool }
 
+// compare accepts any of the kinds that a column can have.
 func (c columnComparer) compare(path string, got *foundColumn, want *wantedColumn) []string {
-	permitted := append([]*wantedColumn{want}, want.wider...)
-	i := slices.IndexFunc(permitted, func(w *wantedColumn) bool {
-		return slices.Contains(columnTypes[w.kind], got.Type)
-	})
-	if i < 0 {
-		return []string{fmt.Sprintf("%s: got the type %s, want %s", path, got.Type, want.kind)}
+	differences := []string{fmt.Sprintf("%s: got the type %s, want %s", path, got.Type, want.kind)}
+	for _, permitted := range append([]*wantedColumn{want}, want.wider...) {
+		if len(differences) > 0 && slices.Contains(columnTypes[permitted.kind], got.Type) {
+			differences = c.compareContent(path, got, permitted)
+		}
 	}
-	want = permitted[i]
+	return differences
+}
+
+func (c columnComparer) compareContent(path string, got *foundColumn, want *wantedColumn) []string {
 	if differences := compareCells(path, got, want); differences != nil {
 		return differences
 	}
@@ -173,7 +179,10 @@ func (c columnComparer) canHold(column *foundColumn, field *wantedColumn, siblin
 // listExportNames returns the field's first name or, if it has competed for a name, all its names.
 func (w *wantedColumn) listExportNames(siblings []*wantedColumn) []string {
 	names := slices.Collect(maps.Values(w.names))
-	if slices.ContainsFunc(names, func(name string) bool { return w.sharesName(name, siblings) }) {
+	competes := func(name string) bool { // another field's column can have its name with a number
+		return w.sharesName(name, siblings) || w.sharesName(nameNumber.ReplaceAllString(name, ""), siblings)
+	}
+	if slices.ContainsFunc(names, competes) {
 		return names
 	}
 	return []string{w.firstName}

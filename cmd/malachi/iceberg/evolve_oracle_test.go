@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -26,10 +27,26 @@ type wantedColumn struct {
 	cells map[string]string
 	// spellings has a second text that is right, for some places.
 	spellings map[string]string
-	fields    []*wantedColumn
-	items     *wantedColumn
+	// misfits has the places of the values that need not fit, and true for those that cannot.
+	misfits map[string]bool
+	fields  []*wantedColumn
+	items   *wantedColumn
 	// wider has the same column in other kinds, which unused versions can have given it.
 	wider []*wantedColumn
+}
+
+// collectMisfits adds the labels of the rows that can have an error, with true for those that must.
+func (w *wantedColumn) collectMisfits(labels map[string]bool) {
+	for place, isCertain := range w.misfits {
+		label, _, _ := strings.Cut(place, "[")
+		labels[label] = labels[label] || isCertain
+	}
+	for _, field := range w.fields {
+		field.collectMisfits(labels)
+	}
+	if w.items != nil {
+		w.items.collectMisfits(labels)
+	}
 }
 
 // modelCell is a value at a place, with the version of the schema that it follows.
@@ -84,7 +101,7 @@ func (o columnOracle) describeRows(spans []*versionSpan) *wantedColumn {
 				root = &modelType{kind: kindUnion, branches: []*modelType{root.findType(span.message)}}
 			}
 			distance := max(version-span.firstSeen, span.firstSeen-version)
-			types = append(types, versionedType{root, version, distance, version < span.first})
+			types = append(types, versionedType{root, version, distance, span.isUnused(version)})
 		}
 		for _, r := range span.records {
 			cells = append(cells, modelCell{place: r.label, value: r.value, version: r.version, lastVersion: span.last})
@@ -141,7 +158,7 @@ func (o columnOracle) describeAs(kind modelKind, types []versionedType, cells []
 		if o.format == formatProtobuf && kind == kindString {
 			cells = nameNumbers(types, cells)
 		}
-		describeScalars(column, listUsed(types), cells)
+		describeScalars(column, types, cells)
 	}
 	return column
 }
@@ -171,13 +188,19 @@ func nameNumbers(types []versionedType, cells []modelCell) []modelCell {
 }
 
 func describeScalars(column *wantedColumn, types []versionedType, cells []modelCell) {
-	column.spellings = map[string]string{}
-	takesAnyValue := slices.ContainsFunc(types, versionedType.isMixedUnion)
+	column.spellings, column.misfits = map[string]string{}, map[string]bool{}
+	// A string column takes any value from the time that it has another type's values.
+	isOther := func(t versionedType) bool { return t.kind != kindString }
+	becomesText := column.kind == kindString && slices.ContainsFunc(types, isOther)
 	for _, c := range cells {
-		if _, isMisfit := c.value.(misfitValue); isMisfit && !takesAnyValue {
+		if _, isMisfit := c.value.(misfitValue); isMisfit && column.kind != kindJSONText {
+			column.misfits[c.place] = !becomesText
+			if becomesText {
+				column.spellings[c.place] = formatCell(c.value, column.kind, 0)
+			}
 			continue
 		}
-		column.cells[c.place] = formatCell(c.value, column.kind, types[0].unit)
+		column.cells[c.place] = formatCell(c.value, column.kind, listUsed(types)[0].unit)
 		// Only a rewrite converts a date-time to UTC. A row that is added as text keeps its own.
 		if at, isTime := c.value.(timeValue); isTime && column.kind == kindString {
 			column.spellings[c.place] = at.text
@@ -188,7 +211,8 @@ func describeScalars(column *wantedColumn, types []versionedType, cells []modelC
 // joinTypes returns the kind of the one column for all versions of a type.
 func (o columnOracle) joinTypes(types []versionedType) modelKind {
 	if slices.ContainsFunc(types, versionedType.isMixedUnion) {
-		if findFirstMet(types).kind.isScalar() { // quotes would break the queries that exist
+		hasString := slices.ContainsFunc(types, func(t versionedType) bool { return t.kind == kindString })
+		if findFirstMet(types).kind.isScalar() || hasString { // quotes would break the queries that exist
 			return kindString
 		}
 		return kindJSONText

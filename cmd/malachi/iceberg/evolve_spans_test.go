@@ -2,7 +2,10 @@ package main
 
 // This file decides which versions of a schema the columns are made for.
 
-import "slices"
+import (
+	"maps"
+	"slices"
+)
 
 // versionSpan has the records of one Protobuf message, or all records of another format. The
 // versions from first to last count as used.
@@ -14,6 +17,7 @@ type versionSpan struct {
 	// earliest is the first version that the writer knows, which can precede first.
 	earliest int
 	records  []modelRecord
+	looks    lookAhead
 }
 
 // lookAhead says which versions a writer reads when it meets the first record of a span.
@@ -54,7 +58,7 @@ func (e *evolvingTopic) listSpans(records []modelRecord, looks lookAhead) (spans
 }
 
 func (e *evolvingTopic) startSpan(message int, r modelRecord, looks lookAhead) *versionSpan {
-	span := &versionSpan{message: message, first: r.version, last: r.version, firstSeen: r.version}
+	span := &versionSpan{message: message, first: r.version, last: r.version, firstSeen: r.version, looks: looks}
 	switch looks {
 	case looksNowhere:
 		span.earliest = r.version
@@ -67,6 +71,16 @@ func (e *evolvingTopic) startSpan(message int, r modelRecord, looks lookAhead) *
 }
 
 func (s *versionSpan) knows(version int) bool { return s.earliest <= version && version <= s.last }
+
+// isUnused reports whether a version adds no columns. A table adopts those between two records, but
+// an export has read the versions before its first record already, and adopts each on its own.
+func (s *versionSpan) isUnused(version int) bool {
+	if s.looks == looksNowhere {
+		return version < s.first
+	}
+	hasRecord := slices.ContainsFunc(s.records, func(r modelRecord) bool { return r.version == version })
+	return version < s.firstSeen && !hasRecord
+}
 
 func (s *versionSpan) use(version int) {
 	s.earliest = min(s.earliest, version)
@@ -86,9 +100,28 @@ func (e *evolvingTopic) canStopExport(isFresh bool) bool {
 	if isFresh { // it has looked ahead, so only earlier versions can surprise it
 		last = slices.MaxFunc(spans, func(a, b *versionSpan) int { return a.firstSeen - b.firstSeen }).firstSeen
 	}
+	// An export does not store the names of undeclared members, so any added field can be one.
+	hasUndeclared := slices.ContainsFunc(e.records, func(r modelRecord) bool { return hasUndeclaredMember(r.value) })
+	canStop := func(c schemaChange) bool { return c.canStopExport || (hasUndeclared && c.name == addsPlainField) }
 	for _, version := range e.versions[first+1 : last+1] {
-		if slices.ContainsFunc(version.changes, func(c schemaChange) bool { return c.canStopExport }) {
+		if slices.ContainsFunc(version.changes, canStop) {
 			return true
+		}
+	}
+	return false
+}
+
+func hasUndeclaredMember(value any) bool {
+	switch v := value.(type) {
+	case []any:
+		return slices.ContainsFunc(v, hasUndeclaredMember)
+	case map[string]any:
+		return slices.ContainsFunc(slices.Collect(maps.Values(v)), hasUndeclaredMember)
+	case recordValue:
+		for id, member := range v.members {
+			if (member != nil && v.of.findDeclared(id) == nil) || hasUndeclaredMember(member) {
+				return true
+			}
 		}
 	}
 	return false

@@ -114,7 +114,8 @@ func (e *evolvingTopic) checkTable(got foundRows) []string {
 		return differences
 	}
 	want := e.newOracle().describeRows(e.listSpans(e.records, looksNowhere))
-	return columnComparer{}.compareFields("table: ", got.Fields, want.fields)
+	differences := columnComparer{}.compareFields("table: ", got.Fields, want.fields)
+	return append(differences, checkErrors("table", got, want)...)
 }
 
 func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
@@ -136,10 +137,11 @@ func (e *evolvingTopic) checkExport(run exportRun, got foundRows) []string {
 		return differences
 	}
 	want := e.newOracle().describeRows(spans)
-	return columnComparer{isExport: true}.compareFields(label+": ", got.Fields, want.fields)
+	differences := columnComparer{isExport: true}.compareFields(label+": ", got.Fields, want.fields)
+	return append(differences, checkErrors(label, got, want)...)
 }
 
-// checkRows wants each record once, and no errors.
+// checkRows wants each record once.
 func checkRows(label string, got foundRows, records []modelRecord) []string {
 	var labels []string
 	for _, record := range records {
@@ -150,10 +152,24 @@ func checkRows(label string, got foundRows, records []modelRecord) []string {
 		return []string{fmt.Sprintf("%s: got %s, want rows", label, got.Failure)}
 	case !slices.Equal(got.Labels, labels):
 		return []string{fmt.Sprintf("%s: got the rows %v, want %v", label, got.Labels, labels)}
-	case len(got.Errors) > 0:
-		return []string{fmt.Sprintf("%s: got the errors %v, want none", label, got.Errors)}
 	}
 	return nil
+}
+
+// checkErrors wants an error only in the rows with a value that does not fit its column.
+func checkErrors(label string, got foundRows, want *wantedColumn) (differences []string) {
+	misfits := map[string]bool{}
+	want.collectMisfits(misfits)
+	for _, row := range got.Labels {
+		problem := got.Errors[row]
+		switch isCertain, isPossible := misfits[row]; {
+		case problem != "" && !isPossible:
+			differences = append(differences, fmt.Sprintf("%s: got the error %q in %s, want none", label, problem, row))
+		case problem == "" && isCertain:
+			differences = append(differences, fmt.Sprintf("%s: got no error in %s, want one", label, row))
+		}
+	}
+	return differences
 }
 
 func (e *evolvingTopic) newOracle() columnOracle {
