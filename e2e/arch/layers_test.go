@@ -42,7 +42,7 @@ var layers = [][]string{
 	{"services/tier", "services/schemas"},
 
 	{"services/api/gate", "services/api/oidc", "services/api/console"},
-	{"services/api/rpc"},
+	{"services/api/rpc", "services/ingest/textinput"},
 	{"services/api/admission", "services/api/refresh", "services/api/listeners", "services/internal/slots"},
 
 	{"services/controlplane"},

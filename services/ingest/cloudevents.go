@@ -44,7 +44,7 @@ func (s *service) serveCloudEvent(
 	}
 	var res recordsResponse
 	var skipped rejections
-	res.Stored, err = s.storeEncoded(r, func(emit func(batch.Record) error, limit *recordLimit) error {
+	res.Stored, err = s.storeEncoded(r, opts.keyField, func(emit func(batch.Record) error, limit *recordLimit) error {
 		record, err := opts.makeRecord(body, limit)
 		if err == nil {
 			record.Headers = listAttributes(r.Header)

@@ -51,7 +51,7 @@ type Appender interface {
 	Append(ctx context.Context, ticket *admission.Ticket, topic string, req produce.Request) ([]produce.Result, error)
 	FindRecordLimit(ctx context.Context, topic string, confirmed bool) (batch.Limit, error)
 	CheckTopic(ctx context.Context, topic string) error
-	NewEncoder(ctx context.Context, topic string) (func(*batch.Record) error, error)
+	NewEncoder(ctx context.Context, topic, keyField string) (func(*batch.Record) error, error)
 	ChooseSequence(topic, zone, producer string, last uint64) uint64
 }
 

@@ -33,7 +33,7 @@ type hookProducer struct {
 	hook func()
 }
 
-func (*hookProducer) NewEncoder(context.Context, string) (func(*batch.Record) error, error) {
+func (*hookProducer) NewEncoder(context.Context, string, string) (func(*batch.Record) error, error) {
 	return nil, nil
 }
 

@@ -242,7 +242,7 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 		return err
 	}
 	var res recordsResponse
-	res.Stored, err = s.storeEncoded(r, func(emit func(batch.Record) error, limit *recordLimit) error {
+	res.Stored, err = s.storeEncoded(r, opts.keyField, func(emit func(batch.Record) error, limit *recordLimit) error {
 		skipped = unreadable // the text may be read twice
 		each := func(value []byte) error {
 			if err := decoded.Check(value); err != nil {
@@ -282,10 +282,10 @@ func (res recordsResponse) write(w http.ResponseWriter, r *http.Request) {
 // storeEncoded is store for the topic in a request's path. It gives each record the topic's
 // schemas, and then applies the rules for tokens, so that one refused record stores nothing.
 func (s *service) storeEncoded(
-	r *http.Request, records func(emit func(batch.Record) error, limit *recordLimit) error,
+	r *http.Request, keyField string, records func(emit func(batch.Record) error, limit *recordLimit) error,
 ) (int, error) {
 	ctx, topic := r.Context(), r.PathValue("topic")
-	encode, err := s.appender.NewEncoder(ctx, topic)
+	encode, err := s.appender.NewEncoder(ctx, topic, keyField)
 	if err != nil {
 		return 0, wrapProduceError(err, false)
 	}

@@ -33,7 +33,7 @@ type scriptedProducer struct {
 	names     []string
 }
 
-func (*scriptedProducer) NewEncoder(context.Context, string) (func(*batch.Record) error, error) {
+func (*scriptedProducer) NewEncoder(context.Context, string, string) (func(*batch.Record) error, error) {
 	return nil, nil
 }
 

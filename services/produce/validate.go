@@ -23,12 +23,12 @@ type recordCheck = func(*batch.Record) error
 // Schemas validates records. See schemas.Service.
 type Schemas interface {
 	NewValidator(ctx context.Context, topic string, keys, values bool) recordCheck
-	NewEncoder(ctx context.Context, topic string, keys, values bool) (func(*batch.Record) error, error)
+	NewEncoder(ctx context.Context, topic, keyField string, keys, values bool) (func(*batch.Record) error, error)
 }
 
 // NewEncoder returns a function that gives JSON the schemas that a topic requires, or nil if it
 // requires none. See schemas.Service.NewEncoder.
-func (s *Service) NewEncoder(ctx context.Context, topic string) (func(*batch.Record) error, error) {
+func (s *Service) NewEncoder(ctx context.Context, topic, keyField string) (func(*batch.Record) error, error) {
 	lookup, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
 	t, err := s.findTopic(lookup, topic)
@@ -43,7 +43,7 @@ func (s *Service) NewEncoder(ctx context.Context, topic string) (func(*batch.Rec
 		}
 		p, _ = state.PolicyOf(t)
 	}
-	return s.deps.Schemas.NewEncoder(ctx, t.Name, p.ValidateKeys, p.ValidateValues)
+	return s.deps.Schemas.NewEncoder(ctx, t.Name, keyField, p.ValidateKeys, p.ValidateValues)
 }
 
 // validate calls visit with the check that a topic's records must pass, if there is one (INV-Y4).

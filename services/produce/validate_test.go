@@ -31,7 +31,7 @@ func (v validating) ReadState(context.Context) (*root.State, error) { return v.C
 
 func (v validating) NewValidator(context.Context, string, bool, bool) recordCheck { return v }
 
-func (validating) NewEncoder(context.Context, string, bool, bool) (recordCheck, error) {
+func (validating) NewEncoder(context.Context, string, string, bool, bool) (recordCheck, error) {
 	return nil, nil
 }
 

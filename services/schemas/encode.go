@@ -1,6 +1,7 @@
 package schemas
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,16 +12,18 @@ import (
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
 // NewEncoder returns a function that replaces the JSON of one request's keys or values by the wire
 // format of their subject's latest version. It leaves a part to the validator if that names a
-// schema already, or if its subject has no version. The function's *rpc.Error concerns the whole
-// request, and any other error only the record.
+// schema already, or if its subject has no version. If keyField is not empty, the key is that field
+// of the encoded value. The function's *rpc.Error concerns the whole request, and any other error
+// only the record.
 func (s *Service) NewEncoder(
-	ctx context.Context, topic string, keys, values bool,
+	ctx context.Context, topic, keyField string, keys, values bool,
 ) (_ func(*batch.Record) error, err error) {
 	var key, value schema.Compiled
 	if keys {
@@ -33,12 +36,45 @@ func (s *Service) NewEncoder(
 		return nil, err
 	}
 	work := &workMeter{ticket: admission.From(ctx)}
+	takeKey := newKeyTaker(ctx, work, value, keyField)
 	return func(r *batch.Record) (err error) {
-		if r.Key, err = encodePart(ctx, work, &key, "key", r.Key); err == nil {
-			r.Value, err = encodePart(ctx, work, &value, "value", r.Value)
+		if r.Value, err = encodePart(ctx, work, &value, "value", r.Value); err != nil {
+			return err
 		}
+		if err := takeKey(r); err != nil {
+			return err
+		}
+		r.Key, err = encodePart(ctx, work, &key, "key", r.Key)
 		return err
 	}, nil
+}
+
+// newKeyTaker returns a function that replaces a key, as the input has spelled it, by the field of
+// the encoded value. value is a result of compileLatest.
+func newKeyTaker(ctx context.Context, work *workMeter, value schema.Compiled, field string) func(*batch.Record) error {
+	g, hasSchema := value.Schema.(*gated)
+	if field == "" || !hasSchema || value.Type == schema.JSON { // JSON is stored as it is spelled
+		return func(*batch.Record) error { return nil }
+	}
+	value.Schema = g.Schema // one slot covers all of the reader's work
+	keys := textinput.NewKeyReader(value, field)
+	return func(r *batch.Record) error {
+		var b schema.Budget
+		err := g.run(r.Value, &b, func() (err error) {
+			r.Key, err = keys.Read(r.Value, r.Key, &b)
+			return err
+		})
+		return cmp.Or(chargeWork(ctx, work, &b, len(r.Value), err), err)
+	}
+}
+
+// chargeWork returns the error for the whole request, if any, after work that has ended with err.
+func chargeWork(ctx context.Context, work *workMeter, b *schema.Budget, size int, err error) error {
+	excess := work.add(ctx, b.Steps(), size)
+	if ctx.Err() != nil || schema.IsPending(err) {
+		return &rpc.Error{Reason: v1.Reason_OVERLOADED, Cause: errBusy}
+	}
+	return excess
 }
 
 // compileLatest returns the zero value if the subject has no version.
@@ -72,12 +108,10 @@ func encodePart(
 	} else {
 		data, err = s.AppendPayload(data, text, "", &b)
 	}
-	switch excess := work.add(ctx, b.Steps(), len(text)); {
-	case ctx.Err() != nil || schema.IsPending(err):
-		return nil, &rpc.Error{Reason: v1.Reason_OVERLOADED, Cause: errBusy}
-	case excess != nil:
-		return nil, excess
-	case err != nil:
+	if refusal := chargeWork(ctx, work, &b, len(text), err); refusal != nil {
+		return nil, refusal
+	}
+	if err != nil {
 		return nil, fmt.Errorf("the %s does not fit schema %d, which the topic requires: %s: %w",
 			part, s.ID, storage.Text(err), storage.ErrInvalid)
 	}

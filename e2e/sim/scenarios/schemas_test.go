@@ -353,6 +353,21 @@ func TestIngestedJSONGetsTheSchemaThatItsTopicRequires(t *testing.T) {
 	})
 }
 
+func TestIngestionTakesTheKeyFromTheEncodedValue(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.setDefaults(&v1.PolicySettings{ValidateValues: new(true)})
+		f.createTopic(topic, 1, "")
+		f.register(valueSubject, schemaclient.Schema{Text: `{"type":"record","name":"R","fields":[
+			{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}}]}`})
+		f.Sleep(callTimeout)
+		f.request(http.MethodPost, "/v1/topics/t/records?key_field=at", []byte(`{"at":"2026-01-31T13:00:00+01:00"}`))
+		records := f.readLastDecoded(nil, 1)
+		if want := "2026-01-31T12:00:00Z"; len(records) != 1 || records[0].GetKey().GetText() != want {
+			f.t.Errorf("got %v, want one record with the key %s", records, want)
+		}
+	})
+}
+
 func TestCopyStopsBeforeARecordThatTheDestinationWouldMisread(t *testing.T) {
 	simulate(t, setup{}, func(f *fixture) {
 		other := f.newCluster(setup{})

@@ -23,18 +23,11 @@ func KeyField(object []byte, path string) ([]byte, error) {
 	if at == nil {
 		return nil, invalid("it has no field %s for the key", path)
 	}
-	return KeyOf(at, path)
+	return makeKey(at, path)
 }
 
-// FindField returns the JSON value at a dotted path. It returns nil if there is none, or if object
-// is not a JSON object.
-func FindField(object []byte, path string) []byte {
-	at, _ := findField(object, path)
-	return at
-}
-
-// KeyOf is KeyField for a value that FindField has returned. The key is a copy.
-func KeyOf(at []byte, path string) ([]byte, error) {
+// makeKey is KeyField for a value that findField has returned. The key is a copy.
+func makeKey(at []byte, path string) ([]byte, error) {
 	switch at[0] {
 	case '"':
 		key, err := jsontext.AppendUnquote([]byte{}, at)

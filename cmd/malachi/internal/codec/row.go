@@ -137,7 +137,7 @@ func (r *RowEncoder) findColumn(name string) *column {
 	if c := r.columns[name]; c != nil {
 		return c
 	}
-	f := findField(r.record, r.encoder.Type, name)
+	f := textinput.FindMember(r.record, r.encoder.Type, name)
 	c := &column{key: append([]byte(quote(name)), ':'), field: f.Name}
 	for _, t := range f.Type.ListAlternatives() {
 		switch t.Kind {
@@ -157,23 +157,6 @@ func (r *RowEncoder) findColumn(name string) *column {
 	c.kind, c.rawTimes = kind, r.RawTimes
 	r.columns[name] = c
 	return c
-}
-
-// findField returns the member of a record or map that the input calls by a name.
-func findField(record *shape.Type, format schema.Type, name string) shape.Field {
-	i := slices.IndexFunc(record.Fields, func(f shape.Field) bool { return f.Name == name })
-	if i < 0 && format == schema.Protobuf { // it also takes isPaid for is_paid
-		i = slices.IndexFunc(record.Fields, func(f shape.Field) bool {
-			return strings.EqualFold(strings.ReplaceAll(f.Name, "_", ""), name)
-		})
-	}
-	switch {
-	case i >= 0:
-		return record.Fields[i]
-	case record.Kind == shape.Map:
-		return shape.Field{Name: name, Type: record.Items}
-	}
-	return shape.Field{Name: name, Type: &shape.Type{Kind: shape.JSON}}
 }
 
 func (c *column) listReadings(text string) []string {

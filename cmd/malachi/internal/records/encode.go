@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/ingest/textinput"
 )
 
 // schemaEncoder gives the records of produce their schemas. Its methods for lines accept nil.
@@ -25,9 +26,9 @@ type schemaEncoder struct {
 	keySubject, valueSubject string
 	keyMessage, message      string
 	rawTimes, rawBytes       bool
-	key, value               *codec.Encoder    // set by load; nil without their flag
-	rows                     *codec.RowEncoder // set by expectRows
-	keys                     *codec.KeyReader  // set by expectKeyField
+	key, value               *codec.Encoder       // set by load; nil without their flag
+	rows                     *codec.RowEncoder    // set by expectRows
+	keys                     *textinput.KeyReader // set by expectKeyField
 
 	keyUse, valueUse schemaUse      // of the next record, if it was decoded
 	sources          *codec.Decoder // knows the schemas of decoded records
@@ -186,7 +187,7 @@ func (e *schemaEncoder) expectRows() {
 // expectKeyField makes encode take each key from a field of the encoded value.
 func (e *schemaEncoder) expectKeyField(path string) {
 	if e.encodesValues() && path != "" {
-		e.keys = codec.NewKeyReader(e.value, path)
+		e.keys = textinput.NewKeyReader(e.value.Compiled, path)
 	}
 }
 
@@ -208,8 +209,8 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 		}
 		removeHeader(r, schema.ValueHeader)
 		if e.keys != nil {
-			if r.Key, err = e.keys.Read(r.Value, r.Key); err != nil {
-				return err
+			if r.Key, err = e.keys.Read(r.Value, r.Key, new(schema.Budget)); err != nil {
+				return exit.AsUsage(err)
 			}
 		}
 	}
