@@ -1,6 +1,7 @@
 package schemas
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -41,10 +42,16 @@ func (s *Service) NewEncoder(
 		if r.Value, err = encodePart(ctx, work, &value, "value", r.Value); err != nil {
 			return err
 		}
+		written := r.Key
 		if err := takeKey(r); err != nil {
 			return err
 		}
+		isRespelled := !bytes.Equal(r.Key, written)
 		r.Key, err = encodePart(ctx, work, &key, "key", r.Key)
+		// A key schema can want the number that the stored field shows as a time or a symbol.
+		if isRespelled && errors.Is(err, storage.ErrInvalid) {
+			r.Key, err = encodePart(ctx, work, &key, "key", written)
+		}
 		return err
 	}, nil
 }

@@ -82,6 +82,29 @@ func TestValidationChargesTheCallerOfTheContext(t *testing.T) {
 	}
 }
 
+func TestKeySchemaCanTakeTheKeyFieldAsItIsSpelled(t *testing.T) {
+	s, store, _ := newService(t,
+		`{"type":"record","name":"R","fields":[{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}}]}`)
+	r, err := store.table.Prepare(&registry.Draft{Subject: "t-key", Type: schema.Avro, Text: `"long"`}, formats.Compile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	table, version, err := store.table.Register(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	store.table = table
+	encode, err := s.NewEncoder(t.Context(), "t", "at", true, true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	record := batch.Record{Key: []byte("1700000000000"), Value: []byte(`{"at":1700000000000}`)}
+	want := binary.AppendVarint(schema.AppendPrefix(nil, version.ID), 1700000000000)
+	if err := encode(&record); err != nil || !slices.Equal(record.Key, want) {
+		t.Errorf("got the key %x and %v, want %x", record.Key, err, want)
+	}
+}
+
 func TestKnownSchemaCostsNoRead(t *testing.T) {
 	s, store, prefix := newService(t, nulls)
 	value := appendArray(prefix, 1)

@@ -196,6 +196,7 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 	if e == nil {
 		return nil
 	}
+	written := r.Key
 	if e.value != nil && !r.Tombstone {
 		if len(bytes.TrimSpace(line)) == 0 {
 			return errBlank
@@ -215,7 +216,13 @@ func (e *schemaEncoder) encode(r *client.Record, line []byte) (err error) {
 		}
 	}
 	if e.key != nil && r.Key != nil {
-		if r.Key, err = e.keepType(e.key, e.keyUse, r.Key, e.key.EncodeKey); err != nil {
+		isRespelled := !bytes.Equal(r.Key, written)
+		r.Key, err = e.keepType(e.key, e.keyUse, r.Key, e.key.EncodeKey)
+		// A key schema can want the number that the stored field shows as a time or a symbol.
+		if err != nil && isRespelled {
+			r.Key, err = e.keepType(e.key, e.keyUse, written, e.key.EncodeKey)
+		}
+		if err != nil {
 			return exit.Usage("the key %w", err)
 		}
 		removeHeader(r, schema.KeyHeader)

@@ -98,3 +98,17 @@ func TestKeyFieldCanBeNestedOrARecord(t *testing.T) {
 		}
 	}
 }
+
+func TestKeySchemaCanTakeTheKeyFieldAsItIsSpelled(t *testing.T) {
+	key := compileEncoder(t, schema.Avro, `"long"`)
+	value := compileEncoder(t, schema.Avro, `{"type":"record","name":"R","fields":[
+		{"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}}]}`)
+	want, err := key.EncodeKey([]byte("1700000000000"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	in := &input{format: "text", keyField: "at", schemas: &schemaEncoder{key: key, value: value}}
+	if got := readKey(t, in, `{"at":1700000000000}`); got != string(want) {
+		t.Errorf("got the key %q, want %q", got, want)
+	}
+}
