@@ -14,6 +14,12 @@ import (
 // purge removes the snapshots that can hold erased rows, and then all files that no snapshot needs.
 // It completes the recorded purges of which nothing is left. last covers all of them.
 func (t *Table) purge(ctx context.Context, last ledger.Purge, progress *Progress) error {
+	// This comes first, because the table forgets the statistics of a snapshot that expires.
+	locations, _ := t.listStatistics()
+	if _, outside := t.findKeys(locations); outside != "" {
+		progress.Obstacle = describeOutsideStatistics(outside)
+		return nil
+	}
 	if !t.isMaintainedByCatalog() {
 		if !t.mayDelete() {
 			progress.Obstacle = "the table's property gc.enabled forbids deleting files: set it to true"
@@ -42,8 +48,7 @@ func (t *Table) completePurges(ctx context.Context, n int, progress *Progress) e
 		return err
 	}
 	if outside != "" {
-		progress.Obstacle = fmt.Sprintf("the statistics file %s is outside the table's location: delete it, and "+
-			"drop the table's statistics", outside)
+		progress.Obstacle = describeOutsideStatistics(outside)
 		return nil
 	}
 	if t.isMaintainedByCatalog() {
@@ -143,4 +148,9 @@ func (t *Table) findLeftover(ctx context.Context) (leftover string, _ error) {
 		}
 	}
 	return leftover, nil
+}
+
+func describeOutsideStatistics(location string) string {
+	return fmt.Sprintf("the statistics file %s is outside the table's location: delete it, and drop the table's "+
+		"statistics", location)
 }

@@ -325,6 +325,24 @@ func TestStatisticsOutsideTheTableAreNamed(t *testing.T) {
 	})
 }
 
+func TestStatisticsOutsideTheTableDoNotExpireWithTheirSnapshot(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	simulate(t, func(t *testing.T, w *world) {
+		w.write("anna", "bob")
+		check(t, w.sync())
+		snapshot := w.engine().CurrentSnapshot().SnapshotID
+		w.update(table.NewSetPartitionStatisticsUpdate(table.PartitionStatisticsFile{
+			SnapshotID: snapshot, StatisticsPath: "s3://elsewhere/table.stats",
+		}))
+		w.erase("anna")
+		w.wantObstacle("s3://elsewhere/table.stats")
+		w.update(table.NewRemovePartitionStatisticsUpdate(snapshot))
+		check(t, w.sync())
+		w.wantErasures(1, 0)
+		w.wantGone("anna")
+	})
+}
+
 func TestErasureRemovesWhatOtherEnginesHaveCopied(t *testing.T) {
 	inv.Covers(t, "INV-I2")
 	// The rows are gone before the erasure, so that only the copy can make it act.

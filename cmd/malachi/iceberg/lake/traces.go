@@ -90,13 +90,9 @@ func (t *Table) removeStatistics(ctx context.Context) (outside string, _ error) 
 	if len(locations) == 0 {
 		return "", nil
 	}
-	var keys []string
-	for _, location := range locations {
-		key, isInside := t.current.place.findKey(location)
-		if !isInside {
-			return location, nil
-		}
-		keys = append(keys, key)
+	keys, outside := t.findKeys(locations)
+	if outside != "" {
+		return outside, nil
 	}
 	a := t.Begin()
 	a.operation, a.updates = table.OpReplace, removals
@@ -107,6 +103,18 @@ func (t *Table) removeStatistics(ctx context.Context) (outside string, _ error) 
 		return "", err
 	}
 	return "", t.sweep(ctx)
+}
+
+// findKeys returns the keys of some files, or else the first file outside the table's location.
+func (t *Table) findKeys(locations []string) (keys []string, outside string) {
+	for _, location := range locations {
+		key, isInside := t.current.place.findKey(location)
+		if !isInside {
+			return nil, location
+		}
+		keys = append(keys, key)
+	}
+	return keys, ""
 }
 
 // orphanHasData reports whether someone else's file, which no snapshot lists, can have a key or a
