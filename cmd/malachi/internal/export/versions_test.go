@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -12,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/rows"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
+	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -47,9 +49,42 @@ func TestExportAdoptsOnlyTheVersionsOnWhichSubjectsAgree(t *testing.T) {
 		all.encode(t, schema.Protobuf, `syntax = "proto3"; message M { int32 a = 1; int32 b = 2; `+fields+` }`)
 	}
 	subjects := map[string][]schema.ID{"lagging": {1}, "left": {1, 2, 3}, "right": {1, 2, 4}}
+	if got, want := exportWithSubjects(t, &all, records, subjects), `"a":1,"b":0`; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestAnotherSubjectCannotInsertOrReorderVersions(t *testing.T) {
+	const price, tax = `{"name":"price","type":"int"}`, `,{"name":"tax","type":"int","default":%d}`
+	var all schemas
+	records := slices.Concat(
+		all.encode(t, schema.Avro, avroRecord(price), `{"price":9}`),
+		all.encode(t, schema.Avro, avroRecord(price+fmt.Sprintf(tax, 2)), `{"price":1,"tax":1}`))
+	all.encode(t, schema.Avro, avroRecord(price+fmt.Sprintf(tax, 99)))
+	got := exportWithSubjects(t, &all, records, map[string][]schema.ID{"other": {1, 3, 2}, "own": {1, 2}})
+	if want := `"price":9,"tax":2; "price":1,"tax":1`; got != want {
+		t.Errorf("with an inserted version: got %s, want %s", got, want)
+	}
+	// The records' order decides, and so the earlier file lacks the default.
+	e := newExporterWithSubjects(t, memstore.New(memstore.Config{}), &all, records,
+		map[string][]schema.ID{"other": {2, 1}, "own": {1, 2}})
+	if err := runExport(t.Context(), e); !errors.Is(err, rows.ErrNoHistory) {
+		t.Errorf("with another order: got %v, want a stop for lack of a subject", err)
+	}
+}
+
+// exportWithSubjects returns the cells of a new export.
+func exportWithSubjects(t *testing.T, all *schemas, records []client.Record, subjects map[string][]schema.ID) string {
 	bucket := memstore.New(memstore.Config{})
+	check(t, runExport(t.Context(), newExporterWithSubjects(t, bucket, all, records, subjects)))
+	return readFieldCells(t, bucket)
+}
+
+func newExporterWithSubjects(
+	t *testing.T, bucket objectstore.Bucket, all *schemas, records []client.Record, subjects map[string][]schema.ID,
+) *exporter {
 	e := newTypedExporter(t, bucket, "jsonl", all.find, records)
-	e.decoding.decoder.ListSubjects = func(schema.ID) []string { return []string{"lagging", "left", "right"} }
+	e.decoding.decoder.ListSubjects = func(schema.ID) []string { return slices.Sorted(maps.Keys(subjects)) }
 	e.decoding.decoder.FindVersion = func(subject string, version int32) (schema.ID, int32) {
 		ids := subjects[subject]
 		if len(ids) == 0 {
@@ -58,10 +93,7 @@ func TestExportAdoptsOnlyTheVersionsOnWhichSubjectsAgree(t *testing.T) {
 		version = cmp.Or(version, int32(len(ids)))
 		return ids[version-1], version
 	}
-	check(t, runExport(t.Context(), e))
-	if got, want := readFieldCells(t, bucket), `"a":1,"b":0`; got != want {
-		t.Errorf("got %s, want %s", got, want)
-	}
+	return e
 }
 
 func TestEarlierVersionOfASecondTypeDoesNotStopANewExport(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
@@ -50,30 +51,54 @@ func (c *Converter) findHistory(id schema.ID, typeName string, known []schema.ID
 	if len(candidates) == 0 {
 		return own
 	}
-	return mergeHistories(candidates, known)
+	merged, haveDiverged := mergeHistories(candidates, id, known)
+	if haveDiverged && !c.hasWarnedOfSubjects {
+		c.hasWarnedOfSubjects = true
+		c.say("warning: the subjects %s have schema %d, but disagree on its other versions, so only those on which "+
+			"they agree count: register all versions, oldest first, in the subject %s-value",
+			strings.Join(merged.subjects, ", "), id, c.topic)
+	}
+	return merged
 }
 
 func (c *Converter) readHistory(subject string) history {
 	return history{[]string{subject}, c.decoder.ListVersions(subject)}
 }
 
-// mergeHistories returns the versions on which the subjects with the most known schemas agree. A
-// subject that only lacks versions of the longest one does not disagree.
-func mergeHistories(candidates []history, known []schema.ID) history {
+// mergeHistories returns the versions on which the subjects with the most known schemas agree. All
+// candidates have the schema id. A subject that only lacks the first or last versions of the
+// longest one does not disagree. Any of them can be another team's, so none decides a disagreement.
+func mergeHistories(candidates []history, id schema.ID, known []schema.ID) (merged history, haveDiverged bool) {
 	best := slices.MaxFunc(candidates, func(a, b history) int {
 		return cmp.Or(cmp.Compare(a.count(known), b.count(known)), cmp.Compare(len(a.ids), len(b.ids)))
 	})
-	merged := history{ids: slices.Clone(best.ids)}
+	merged.ids = slices.Clone(best.ids)
 	for _, h := range candidates {
 		if h.count(known) < best.count(known) {
 			continue
 		}
 		merged.subjects = append(merged.subjects, h.subjects...)
-		if hasDiverged := best.count(h.ids) < len(h.ids); hasDiverged {
-			merged.ids = slices.DeleteFunc(merged.ids, func(id schema.ID) bool { return !slices.Contains(h.ids, id) })
+		if best.hasRun(h.ids) {
+			continue
+		}
+		haveDiverged = true
+		merged.ids = slices.DeleteFunc(merged.ids, func(id schema.ID) bool { return !slices.Contains(h.ids, id) })
+		if !slices.IsSortedFunc(merged.ids, h.compare) {
+			merged.ids = []schema.ID{id}
 		}
 	}
-	return merged
+	return merged, haveDiverged
+}
+
+// hasRun reports whether some schemas are consecutive versions of the history.
+func (h history) hasRun(ids []schema.ID) bool {
+	first := slices.Index(h.ids, ids[0])
+	return first >= 0 && slices.Equal(h.ids[first:min(first+len(ids), len(h.ids))], ids)
+}
+
+// compare orders two versions of the history.
+func (h history) compare(a, b schema.ID) int {
+	return cmp.Compare(slices.Index(h.ids, a), slices.Index(h.ids, b))
 }
 
 // count returns how many of some schemas the history has.

@@ -54,9 +54,10 @@ type Converter struct {
 	// past is that of the family whose version is being adopted.
 	past past
 	// isLearning means that the schemas are those of a table's stored rows.
-	isLearning       bool
-	hasWarnedOfOrder bool
-	err              error
+	isLearning          bool
+	hasWarnedOfOrder    bool
+	hasWarnedOfSubjects bool
+	err                 error
 }
 
 // variant names a type of value.
