@@ -66,6 +66,9 @@ func newKeyTaker(ctx context.Context, work *workMeter, value schema.Compiled, fi
 	value.Schema = g.Schema // one slot covers all of the reader's work
 	keys := textinput.NewKeyReader(value, field)
 	return func(r *batch.Record) error {
+		if len(bytes.TrimSpace(r.Key)) == 0 { // in JSON, this is a string and not a missing value
+			return nil
+		}
 		var b schema.Budget
 		err := g.run(r.Value, &b, func() (err error) {
 			r.Key, err = keys.Read(r.Value, r.Key, &b)

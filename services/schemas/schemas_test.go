@@ -105,6 +105,18 @@ func TestKeySchemaCanTakeTheKeyFieldAsItIsSpelled(t *testing.T) {
 	}
 }
 
+func TestEmptyStringInAUnionIsAKey(t *testing.T) {
+	s, _, _ := newService(t, `{"type":"record","name":"R","fields":[{"name":"u","type":["null","string"]}]}`)
+	encode, err := s.NewEncoder(t.Context(), "t", "u.string", false, true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	record := batch.Record{Key: []byte{}, Value: []byte(`{"u":{"string":""}}`)}
+	if err := encode(&record); err != nil || record.Key == nil || len(record.Key) > 0 {
+		t.Errorf("got the key %q and %v, want an empty key", record.Key, err)
+	}
+}
+
 func TestKnownSchemaCostsNoRead(t *testing.T) {
 	s, store, prefix := newService(t, nulls)
 	value := appendArray(prefix, 1)

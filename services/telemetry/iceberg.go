@@ -23,7 +23,7 @@ func ForIceberg(read func() IcebergTotals) Instruments {
 
 func declareIceberg(s *instrumentSet, read func() IcebergTotals) func(metric.Observer) {
 	records := s.newCounter("malachi.iceberg.records", "{record}", "Rows that this process has committed.")
-	gaps := s.newCounter("malachi.iceberg.gaps", "{gap}", "Gaps that this process has recorded in its tables.")
+	gaps := s.newCounter("malachi.iceberg.gaps", "{gap}", "Gaps that were recorded in the tables since the start.")
 	erased := s.newCounter("malachi.iceberg.erased_keys", "{key}", "Erasures that this process has completed.")
 	misfits := s.newCounter("malachi.iceberg.misfit_records", "{record}",
 		"Committed rows that were not decoded, or in which a declared field does not fit its column.")
