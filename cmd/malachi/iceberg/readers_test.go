@@ -74,15 +74,21 @@ var versions = map[string][][]string{
 	}},
 }
 
-// flatten lists the values of a decoded record or of a row. It omits nulls, the record's own
-// columns, and the suffix that a field gets when its type changes.
+// addedDefaults has what the rows of each first version get from the second, as flatten lists it.
+var addedDefaults = map[string][]string{
+	"avro":  {".clock=00:00:00", ".day=1970-01-01", ".total=0"},
+	"proto": {".lines[0].n=0", ".lines[1].n=0", ".paid=false"},
+}
+
+// flatten lists the values of a decoded record or of a row. It omits nulls, and the record's own
+// columns.
 func flatten(path string, value any) (lines []string) {
 	switch v := value.(type) {
 	case nil:
 	case map[string]any:
 		for name, field := range v {
 			if !strings.HasPrefix(name, "_") {
-				lines = append(lines, flatten(path+"."+strings.TrimSuffix(name, "_2"), field)...)
+				lines = append(lines, flatten(path+"."+name, field)...)
 			}
 		}
 	case []any:
@@ -114,8 +120,14 @@ func TestEnginesReadWhatConsumeDoes(t *testing.T) {
 			f.malachi(strings.Join(version[1:], "\n"), "produce", topic, "--key", "k", "--schema", topic+"-value")
 			f.want(exit.OK, "added", "sync", topic, "--to", f.lake)
 		}
-		for line := range strings.Lines(f.malachi("", "consume", topic, "--decode", "--exit-at-end")) {
-			want = append(want, flatten("", parseJSON(t, line)))
+		records := slices.Collect(strings.Lines(f.malachi("", "consume", topic, "--decode", "--exit-at-end")))
+		for i, record := range records {
+			values := flatten("", parseJSON(t, record))
+			if i < len(each[0][1:]) {
+				values = append(values, addedDefaults[topic]...)
+				slices.Sort(values)
+			}
+			want = append(want, values)
 		}
 		for _, engine := range []string{"duckdb", "pyiceberg"} {
 			got[engine] = append(got[engine], f.query(engine, filepath.Join(f.lake, topic))...)
