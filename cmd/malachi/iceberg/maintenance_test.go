@@ -156,7 +156,8 @@ func TestErasuresSurviveSparkBetweenAllSteps(t *testing.T) {
 	spark.maintain(directory)
 	spark.run("CALL lake.system.compute_partition_stats(table => 'people')")
 	f.want(exit.OK, "completed 2 erasures", "sync", "people", "--to", f.lake)
-	if left, err := filepath.Glob(filepath.Join(directory, "metadata", "partition-stats-*")); err != nil || len(left) > 0 {
+	left, err := filepath.Glob(filepath.Join(directory, "metadata", "partition-stats-*"))
+	if err != nil || len(left) > 0 {
 		t.Errorf("got the statistics %v and %v, want none", left, err)
 	}
 

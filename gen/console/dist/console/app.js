@@ -417,8 +417,9 @@ backlog: give it more CPU, or divide the topics among several writers. If a writ
 ### MalachiTableErasurePending
 
 For an hour, an Iceberg table has had an incomplete erasure, or a gap that can hide one. The
-writer's log names the topic, and [what the erasure waits for](data/iceberg.md#erasures). After a
-gap, [repeat the erasures manually](data/iceberg.md#gaps), and accept it.
+writer's log names the topic, and [what the erasure waits for](data/iceberg.md#erasures). Remove
+that, and wait ten minutes, or run \`malachi-iceberg erase\` without a key. After a gap,
+[repeat the erasures manually](data/iceberg.md#gaps), and accept it.
 
 ### MalachiIngestRejectsRecords
 
