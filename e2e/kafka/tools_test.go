@@ -34,10 +34,13 @@ func prepareTerraform(t *testing.T, name string) (command []string, variables st
 	config, err := os.ReadFile("testdata/" + name)
 	check(t, err)
 	check(t, os.WriteFile(filepath.Join(dir, name), config, 0o600))
+	// The provider's Kafka library marks a connection as open before it takes the lock to dial it,
+	// so a concurrent first call can fail with "broker not connected".
+	const flags = "-no-color -parallelism=1"
 	// Nothing else is inherited, because the provider takes credentials from its environment.
 	return []string{
 		"env", "-i", "PATH=" + os.Getenv("PATH"), "HOME=" + dir, "TF_INPUT=0",
-		"TF_CLI_ARGS=-no-color", "CHECKPOINT_DISABLE=1", "AWS_EC2_METADATA_DISABLED=true",
+		"TF_CLI_ARGS=" + flags, "CHECKPOINT_DISABLE=1", "AWS_EC2_METADATA_DISABLED=true",
 		cli, "-chdir=" + dir,
 	}, filepath.Join(dir, "terraform.tfvars.json")
 }
