@@ -201,3 +201,23 @@ const (
 	// is turned on (root.Settings.Implied).
 	LevelImpliedRetention Level = 23
 )
+
+// Level 24, first written by 0.9.0.
+const (
+	// LevelConsent means that every broker reads the list `accept` of a request, and refuses a call
+	// whose risks the list does not name.
+	LevelConsent Level = 24
+	// LevelElasticPatterns lets a Kafka consumer's pattern match elastic topics, so that the
+	// consumer fails instead of omitting them.
+	LevelElasticPatterns Level = 24
+	// LevelSignOut allows revoking a single token.
+	LevelSignOut Level = 24
+	// LevelErasureScans lets an erasure search a topic for the encodings of its key in the
+	// background.
+	LevelErasureScans Level = 24
+	// LevelMirrorReadings records when a copier last read the settings of a mirror's source, and
+	// which gaps an operator has accepted.
+	LevelMirrorReadings Level = 24
+	// LevelConfluentBytes stores a value of the Avro schema "bytes" without a length prefix.
+	LevelConfluentBytes Level = 24
+)
