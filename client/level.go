@@ -69,6 +69,21 @@ func (c *Client) CheckLevel(ctx context.Context, topic string) error {
 	return c.level.check(level)
 }
 
+// CheckConsent fails with ErrConflict if the broker is of version 0.8.0, which ignores the list
+// `accept` of a request, and makes a risky change without it. Call it before such a change. If the
+// broker is unavailable, it fails like a call of Admin.
+func (c *Client) CheckConsent(ctx context.Context) error {
+	caller, err := c.access.WhoAmI(ctx, &malachiv1.WhoAmIRequest{})
+	if err != nil || caller.GetLevel() > 0 { // the field is as new as the list
+		return err
+	}
+	return &Error{
+		Op: "check the broker's version", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_CONFLICT,
+		Message: "the broker is too old to check what this call would lose: use a broker of version 0.9.0 or later",
+		local:   true,
+	}
+}
+
 // readClusterLevel returns 0 if the caller may not know the level. It avoids a call that it knows
 // to be denied, because the audit log would report that the caller lacks a grant.
 func (c *Client) readClusterLevel(ctx context.Context) (uint32, error) {

@@ -204,9 +204,8 @@ const (
 
 // Level 24, first written by 0.9.0.
 const (
-	// LevelConsent means that every broker reads the list `accept` of a request, and refuses a call
-	// whose risks the list does not name.
-	LevelConsent Level = 24
+	// LevelUnprotectedHolds lets a deletion be held in a topic without deletion protection.
+	LevelUnprotectedHolds Level = 24
 	// LevelElasticPatterns lets a Kafka consumer's pattern match elastic topics, so that the
 	// consumer fails instead of omitting them.
 	LevelElasticPatterns Level = 24

@@ -53,7 +53,7 @@ var clientImports = map[string][]string{
 		"internal/pause", "internal/schema/schemaclient", "internal/settings", "internal/values", "internal/version",
 		// To validate names, grants and schemas while planning.
 		"services/controlplane/metadata", "internal/core/access", "internal/core/partition", "storage",
-		"internal/schema", "internal/schema/formats", "internal/schema/registry",
+		"internal/core/consent", "internal/schema", "internal/schema/formats", "internal/schema/registry",
 		"tiering/policy/override", // to compare the spellings of an override
 	},
 }

@@ -45,7 +45,9 @@ func TestPartitionsWithoutACommitHaveLag(t *testing.T) {
 	}
 	check(t, k.CommitRecords(t.Context(), records[0]))
 	c.wantLag(99)
-	testcluster.Call(t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", KafkaPartitions: new(int32(3))})
+	testcluster.Call(t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: "t", KafkaPartitions: new(int32(3)), Accept: []string{"moved-keys"},
+	})
 	if g := c.describeGroup(); len(g.GetPositions()) != 3 {
 		t.Fatalf("before the member has noticed a new partition: %v", g)
 	}

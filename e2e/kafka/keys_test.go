@@ -194,8 +194,10 @@ func TestTombstoneAfterPartitionsWereAdded(t *testing.T) {
 			}
 			c.put(0, key, "v")
 			res := testcluster.Call(t, c.native.Admin().UpdateTopic,
-				&v1.UpdateTopicRequest{Name: "t", KafkaPartitions: new(int32(2))})
-			if res.GetOrderWarning() == "" || !res.GetTopic().GetRepartitioned() {
+				&v1.UpdateTopicRequest{
+					Name: "t", KafkaPartitions: new(int32(2)), Accept: []string{"moved-keys"},
+				})
+			if !res.GetTopic().GetRepartitioned() {
 				t.Fatalf("the change is not pointed out: %v", res)
 			}
 			c.send(spread("t", 0, 2000, 2)...) // enough for the index to be used
@@ -217,7 +219,9 @@ func TestTombstoneAfterPartitionsWereAdded(t *testing.T) {
 }
 
 func (c *cluster) setPartitions(n int32) {
-	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", KafkaPartitions: &n})
+	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: "t", KafkaPartitions: &n, Accept: []string{"moved-keys"},
+	})
 }
 
 // wantKafkaPlaces is wantPlaces for a Kafka consumer.

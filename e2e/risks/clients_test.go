@@ -1,6 +1,7 @@
 package risks
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -47,7 +48,7 @@ func startCurl(f *fixture) sender {
 		default:
 			return post("AdminService/DeleteTopic", fmt.Sprintf(`{"name": %q}`, r.name))
 		}
-		return &outcome{preview.Text, change.Refused}
+		return &outcome{Text: preview.Text, Refused: change.Refused}
 	}
 }
 
@@ -59,8 +60,8 @@ func startCLI(f *fixture) sender {
 			"policy":      {"policy", "update", r.name, setting},
 			"bind":        {"topic", "bind", r.name, r.otherPolicy()},
 			"override":    {"topic", "override", r.name, r.argument},
-			"partitions":  {"topic", "update", r.name, "--kafka-partitions", r.argument, "--move-keys"},
-			"partitioner": {"topic", "update", r.name, "--partitioner", r.argument},
+			"partitions":  {"topic", "update", r.name, "--kafka-partitions", r.argument, "--accept", "moved-keys"},
+			"partitioner": {"topic", "update", r.name, "--partitioner", r.argument, "--accept", "moved-keys"},
 			"erase":       {"topic", "erase", r.name, "--key", r.argument},
 			"delete":      {"topic", "delete", r.name},
 			"purge":       {"topic", "purge", r.name, "--uid", f.uids[r.name]},
@@ -150,7 +151,7 @@ func describeResource(r request) (kind string, attributes map[string]any) {
 		}
 		return out
 	}
-	topic := map[string]any{"policy": r.name, "deletion_protection": r.isProtected}
+	topic := map[string]any{"policy": r.name, "deletion_protection": r.isProtected, "accept": []string{"moved-keys"}}
 	switch r.action {
 	case "default":
 		return "malachi_storage_policy", toValues("replication_factor=1 segment_max_age=1s " + r.argument)
@@ -213,6 +214,10 @@ func startTerraform(f *fixture) sender {
 		if r.action == "delete" {
 			return run("destroy", "-auto-approve")
 		}
+		if r.consent == either { // unlike the other clients, Terraform gets a hold in any topic
+			policy := cmp.Or(map[string]string{"bind": r.otherPolicy()}[r.action], r.name)
+			f.malachi("topic", "bind", r.name, policy, "--yes")
+		}
 		return plan
 	}
 }
@@ -225,7 +230,7 @@ func startKafka(f *fixture) sender {
 		if message == nil {
 			return &outcome{Refused: code != 0}
 		}
-		return &outcome{*message, code != 0}
+		return &outcome{Text: *message, Refused: code != 0}
 	}
 	const timeoutMillis = 60_000
 	return func(r request) *outcome {
@@ -248,7 +253,9 @@ func startKafka(f *fixture) sender {
 				kmsg.CreatePartitionsRequestTopic{Topic: r.name, Count: f.topicChange(r).GetKafkaPartitions()})
 			resp, err := req.RequestWith(f.Context(), c)
 			f.must(err)
-			return toOutcome(resp.Topics[0].ErrorCode, resp.Topics[0].ErrorMessage)
+			got := toOutcome(resp.Topics[0].ErrorCode, resp.Topics[0].ErrorMessage)
+			got.isNotOffered = r.risks == "MOVES_COMPACTED_KEYS"
+			return got
 		case r.action == "delete":
 			req := kmsg.DeleteTopicsRequest{TimeoutMillis: timeoutMillis, TopicNames: []string{r.name}}
 			req.Topics = []kmsg.DeleteTopicsRequestTopic{{Topic: &r.name}}

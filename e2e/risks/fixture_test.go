@@ -59,7 +59,7 @@ func (f *fixture) run(env []string, program string, args ...string) *outcome {
 	if _, exited := errors.AsType[*exec.ExitError](err); !exited {
 		f.must(err)
 	}
-	return &outcome{string(text), err != nil}
+	return &outcome{Text: string(text), Refused: err != nil}
 }
 
 func (f *fixture) malachi(args ...string) *outcome { return f.run(nil, f.broker.Binary, args...) }
@@ -142,7 +142,9 @@ func (f *fixture) policyChange(r request) *v1.PreviewPolicyRequest {
 
 // topicChange returns nil unless the request updates a topic.
 func (f *fixture) topicChange(r request) *v1.UpdateTopicRequest {
-	update := &v1.UpdateTopicRequest{Name: r.name, ConfirmDeletion: r.consent == confirmed}
+	update := &v1.UpdateTopicRequest{
+		Name: r.name, ConfirmDeletion: r.consent == confirmed, Accept: []string{"moved-keys"},
+	}
 	switch r.action {
 	case "bind":
 		update.Policy = new(r.otherPolicy())

@@ -129,7 +129,7 @@ var requests = []request{
 	{name: "more-partitions", action: "partitions", argument: "3", risks: "MOVES_KEYS", left: all},
 	{
 		name: "table-partitions", policy: "compaction=on",
-		action: "partitions", argument: "3", risks: "MOVES_KEYS MOVES_COMPACTED_KEYS", left: compacted,
+		action: "partitions", argument: "3", risks: "MOVES_COMPACTED_KEYS", left: compacted,
 	},
 	{name: "elastic", action: "partitions", argument: "0", risks: "INVALIDATES_OFFSETS", left: all},
 	{name: "partitioner", partitions: 2, action: "partitioner", argument: "crc32", risks: "MOVES_KEYS", left: all},
@@ -156,6 +156,8 @@ func (r request) otherPolicy() string { return r.name + "-other" }
 type outcome struct {
 	Text    string
 	Refused bool
+	// isNotOffered means that the client cannot give the consent that the request needs.
+	isNotOffered bool
 }
 
 // sender makes a request through one client. It returns nil if the client cannot express it.
@@ -223,7 +225,7 @@ func (f *fixture) try(r request, send sender, showsRisks bool) bool {
 		}
 		return false
 	}
-	if wanted := r.refusal != ""; got.Refused != wanted {
+	if wanted := r.refusal != "" || got.isNotOffered; got.Refused != wanted {
 		f.Fatalf("%s: refused is %t, want %t:\n%s", r.name, got.Refused, wanted, got.Text)
 	}
 	shown := strings.ToLower(strings.Join(strings.Fields(got.Text), " "))

@@ -66,7 +66,9 @@ func (r *run) setPartitions(s step) string {
 			return "a transaction is unfinished"
 		}
 	default:
-		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(n))})
+		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{
+			Name: t.Name, KafkaPartitions: new(int32(n)), Accept: []string{"moved-keys"},
+		})
 		if t.Transactional && isElastic(t) && r.isRefused(err) {
 			return "a transaction was abandoned in the topic"
 		}
@@ -87,7 +89,9 @@ func (r *run) setPartitioner(s step) string {
 	if t == nil {
 		return allElastic
 	}
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Partitioner: &s[2]})
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{
+		Name: t.Name, Partitioner: &s[2], Accept: []string{"moved-keys"},
+	})
 	r.awaitLayout()
 	t.SetLayout(t.Partitions, s[2] == "murmur2")
 	return ""

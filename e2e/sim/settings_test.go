@@ -12,6 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 func (r *run) create(t model.Topic) *model.Topic {
@@ -75,7 +76,7 @@ func (r *run) shows(t *model.Topic, wanted func(*v1.Topic) bool) bool {
 
 // isHeld asks the cluster, because the model lets a confirmation end more holds than it must.
 func (r *run) isHeld(t *model.Topic) bool {
-	return t.Protected && r.describe(t).Topic.HoldEndTime != nil
+	return r.describe(t).Topic.HoldEndTime != nil
 }
 
 func (r *run) describe(t *model.Topic) *v1.DescribeTopicResponse {
@@ -84,7 +85,11 @@ func (r *run) describe(t *model.Topic) *v1.DescribeTopicResponse {
 
 func (r *run) protect(s step) string {
 	t, on := r.model.Topic(s[1]), s[2] == "on"
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, DeletionProtection: &on})
+	_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, DeletionProtection: &on})
+	if !on && r.level < storage.LevelUnprotectedHolds && r.isRefused(err) {
+		return "the hold needs the protection"
+	}
+	r.must(err)
 	r.apply(model.Change{}, func() { t.Protected = on })
 	return ""
 }

@@ -55,8 +55,6 @@ var scriptCommands = []struct {
 	{"topic update events --kafka-partitions 4", 0, ""},
 	{"topic update events --partitioner murmur2", 0, ""},
 	{"topic update events --kafka-partitions 0", 2, ""},
-	{"topic update users --kafka-partitions 4", 2, ""},
-	{"topic update users --kafka-partitions 4 --move-keys", 0, ""},
 	{"topic update orders --ranges 2 --label team=shop", 0, "team=shop"},
 	{"topic update kept --deletion-protection=false", 0, ""},
 	{"topic list", 0, "orders"},
@@ -121,6 +119,28 @@ func TestScriptsWorkWithMixedVersions(t *testing.T) {
 			if code != c.code || !strings.Contains(out, c.out) {
 				t.Errorf("%s exits with %d, want %d and %q:\n%s", c.line, code, c.code, c.out, all)
 			}
+		}
+	})
+}
+
+// The last release has no list of accepted risks. Its CLI cannot send one, and its broker would
+// ignore it.
+func TestKeysDoNotMoveUncheckedWithMixedVersions(t *testing.T) {
+	inv.Covers(t, "INV-U1")
+	eachMixedPair(t, func(t *testing.T, clients build, b *broker) {
+		if clients.binary == b.Binary {
+			return
+		}
+		run := func(line string) (code int, all string) {
+			cmd := exec.CommandContext(t.Context(), clients.binary, append(strings.Fields(line), "--server", b.URL())...)
+			cmd.Stdin = strings.NewReader("value")
+			code, _, all = runForCode(t, cmd)
+			return code, all
+		}
+		run("topic create users --kafka-partitions 2")
+		run("produce users --key ann")
+		if code, all := run("topic update users --kafka-partitions 4"); code != 5 {
+			t.Errorf("the update exits with %d, want 5:\n%s", code, all)
 		}
 	})
 }

@@ -93,7 +93,9 @@ func writeAccounts(t *testing.T, b *broker, binary string) *releasedAccounts {
 	b.malachi(binary, "topic", "delete", "accounts", "--yes")
 	testcluster.Call(t, c.Admin().CreateTopic, create)
 	produce(client.Record{Key: key, Value: []byte("moved")})
-	testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "accounts", KafkaPartitions: new(int32(2))})
+	testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: "accounts", KafkaPartitions: new(int32(2)), Accept: []string{"moved-keys"},
+	})
 	produce(client.Record{Key: key, Tombstone: true})
 	produce(client.Record{Tombstone: true, ToPartition: new(int32(0))})
 	produce(client.Record{

@@ -64,7 +64,9 @@ func writeDocuments(t *testing.T, b *broker, binary string) {
 		writeDocument(t, c, offset)
 	}
 	// This seals the range, which then gets timestamp marks in the metadata.
-	b.malachi(binary, "topic", "update", "documents", "--kafka-partitions", "2", "--yes")
+	testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: "documents", KafkaPartitions: new(int32(2)), Accept: []string{"moved-keys"},
+	})
 	testcluster.Call(t, c.Admin().TrimTopic, &v1.TrimTopicRequest{
 		Topic: "documents", BeforeKafkaOffsets: map[int32]int64{0: firstDocument + 1},
 	})

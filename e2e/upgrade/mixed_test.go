@@ -48,7 +48,9 @@ func (a *accounts) transactAndAddPartitions() {
 		}
 		a.partitions++
 		testcluster.Call(a.t, c.Admin().UpdateTopic,
-			&v1.UpdateTopicRequest{Name: accountsTopic, KafkaPartitions: &a.partitions})
+			&v1.UpdateTopicRequest{
+				Name: accountsTopic, KafkaPartitions: &a.partitions, Accept: []string{"moved-keys"},
+			})
 		if err := k.EndTransaction(a.t.Context(), kgo.TransactionEndTry(commits)); err != nil {
 			a.t.Fatal(err)
 		}

@@ -16,6 +16,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/admin/resize"
@@ -94,15 +95,18 @@ type Deps struct {
 	Restore      Restore
 	Undeleter    Undeleter
 	Users        Users
-	Compactor    Compactor
-	Kafka        Kafka
-	Examiner     *Examiner
-	ClusterName  string
-	Logger       *slog.Logger
+	Compactor    interface {
+		Compactor
+		ListTablesBeforeMarkers(context.Context, *metadata.Topic) ([]string, error)
+	}
+	Kafka       Kafka
+	Examiner    *Examiner
+	ClusterName string
+	Logger      *slog.Logger
 	// NewKeySource is fetch.Service.NewKeySource.
 	NewKeySource func(*metadata.Topic) keyforms.Source
 	// PurgeTopic is sweep.Service.PurgeTopic.
-	PurgeTopic func(ctx context.Context, name string, uid storage.TopicUID) (sweep.Purged, error)
+	PurgeTopic func(context.Context, string, storage.TopicUID, ...storage.TopicUID) (sweep.Sum, error)
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.
@@ -345,12 +349,13 @@ func (s *Service) parseTopicUpdate(
 		return u, err
 	}
 	uid, err := parseOptionalUID(req.GetUid())
-	if err != nil {
+	if err = cmp.Or(err, consent.Validate(req.GetAccept())); err != nil {
 		return u, err
 	}
 	u = controlplane.TopicUpdate{
 		Name: req.GetName(), UID: uid, ExpectVersion: req.GetExpectMetaVersion(),
-		DeletionProtection: req.DeletionProtection, Consent: s.consent(req.GetConfirmDeletion()),
+		DeletionProtection: req.DeletionProtection,
+		Confirmation:       s.confirmation(req.GetConfirmDeletion(), req.GetDeclarative()),
 	}
 	if l := req.GetLabels(); l != nil {
 		labels := l.GetLabels()
@@ -386,10 +391,13 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
+	if err := s.checkKeysStay(ctx, req, u.Partitioner); err != nil {
+		return nil, err
+	}
 	var t *metadata.Topic
 	reductions := &v1.Reductions{}
 	if !u.IsEmpty() {
-		t, reductions, err = s.changeTopic(ctx, u)
+		t, reductions, err = s.changeTopic(ctx, u, req.GetPreviewed())
 	} else if t, err = s.readTopic(ctx, u.Name); err == nil {
 		err = u.Check(t)
 	}

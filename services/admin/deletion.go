@@ -4,12 +4,16 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/consent"
+	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -30,114 +34,122 @@ type Undeleter interface {
 
 // DeleteTopic flushes and deletes a topic.
 func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
-	if err := validName(req.GetName()); err != nil {
-		return nil, err
-	}
-	uid, err := parseOptionalUID(req.GetUid())
-	if err != nil {
+	if err := cmp.Or(validName(req.GetName()), consent.Validate(req.GetAccept())); err != nil {
 		return nil, err
 	}
 	if req.GetFlushTimeout().AsDuration() < 0 {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "flush_timeout is negative")
 	}
-	// No failure of the flush stops the deletion, which must be able to free a full disk.
-	t, saved, whyNot := s.flushBeforeDeletion(ctx, req)
-	if t == nil && s.shouldDrain(req, t) {
-		t = s.rereadForDrain(ctx, req)
+	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
+	if err == nil && !t.DeletionProtection { // otherwise the deletion itself refuses
+		err = s.checkDeletion(ctx, t, req.GetAccept())
 	}
+	if err == nil && !t.DeletionProtection && !skipsFlush(req) {
+		err = s.awaitCommits(ctx, t)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("delete topic %s: %w", req.GetName(), err)
+	}
+	// No failure of the flush stops the deletion, which must be able to free a full disk.
+	whyNot := s.flushBeforeDeletion(ctx, t, req)
 	if err := ctx.Err(); err != nil { // the caller has given up, and the flush was cut short
 		return nil, fmt.Errorf("delete topic %s: %w: %w", req.GetName(), storage.ErrUnavailable, err)
 	}
 	out := &v1.DeleteTopicResponse{Flushed: whyNot == "", NotFlushed: whyNot}
-	if t != nil {
-		uid = t.UID // another topic can have taken the name during the flush
-		if deadline := s.deps.Undeleter.PredictDeadline(t); deadline != 0 {
-			out.UndeleteDeadline = rpc.Timestamp(deadline)
-		}
+	deadline := s.deps.Undeleter.PredictDeadline(t)
+	if deadline != 0 {
+		out.UndeleteDeadline = rpc.Timestamp(deadline)
 	}
 	d := controlplane.TopicDelete{
-		Name:          req.GetName(),
-		UID:           uid,
+		Name:          t.Name,
+		UID:           t.UID, // another topic can have taken the name during the flush
 		ExpectVersion: req.GetExpectMetaVersion(),
-		Saved:         saved,
+		Saved:         s.deps.Tier.FindSaved(t),
 		Grace:         s.deps.Undeleter.Grace(),
-		Drain:         s.shouldDrain(req, t),
-	}
-	if d.Drain && t != nil {
-		d.DrainBucket = s.deps.Undeleter.FindBucket(t)
+		Drain:         deadline != 0 && !skipsFlush(req),
 	}
 	if d.Drain {
+		d.Saved = metadata.SavedPart // the end of the drain records what was saved
+		d.DrainBucket = s.deps.Undeleter.FindBucket(t)
 		out.DrainDeadline = timestamppb.New(time.Now().Add(metadata.Grace{Period: storage.Time(d.Grace)}.DrainLimit()))
 	}
 	if err := s.deps.ControlPlane.DeleteTopic(ctx, d); err != nil {
 		return nil, err
 	}
 	s.deps.Logger.InfoContext(ctx, "topic deleted",
-		"topic", d.Name, "uid", uid.String(), "flushed", out.GetFlushed(), "not_flushed", whyNot, "drains", d.Drain)
+		"topic", d.Name, "uid", t.UID.String(), "flushed", out.GetFlushed(), "not_flushed", whyNot, "drains", d.Drain)
 	return out, nil
-}
-
-// rereadForDrain returns the topic of a request, or nil. An election can outlast the flush's time
-// limit, and a drain without the topic's bucket would depend on the policy.
-func (s *Service) rereadForDrain(ctx context.Context, req *v1.DeleteTopicRequest) *metadata.Topic {
-	if deadline, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
-		defer cancel()
-	}
-	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
-	if err != nil {
-		return nil // the deletion reports a lasting failure
-	}
-	return t
-}
-
-// shouldDrain reports whether a deletion keeps the records until they are uploaded. t is nil if it
-// could not be read. It then drains too, and the drain ends immediately if it is not tiered.
-func (s *Service) shouldDrain(req *v1.DeleteTopicRequest, t *metadata.Topic) bool {
-	if skipsFlush(req) {
-		return false
-	}
-	return t == nil || s.deps.Undeleter.PredictDeadline(t) != 0
 }
 
 func skipsFlush(req *v1.DeleteTopicRequest) bool {
 	return req.GetFlushTimeout() != nil && req.GetFlushTimeout().AsDuration() == 0
 }
 
-// flushBeforeDeletion returns the topic of a request, or nil if it cannot be read. It leaves all
-// refusals to the deletion. whyNot is empty if the flush has finished.
-func (s *Service) flushBeforeDeletion(
-	ctx context.Context, req *v1.DeleteTopicRequest,
-) (_ *metadata.Topic, _ metadata.Saved, whyNot string) {
+// limitDeletionWait bounds a wait that precedes a deletion, and leaves time for the deletion.
+func limitDeletionWait(ctx context.Context) (context.Context, context.CancelFunc) {
 	limit := controlplane.MaxDeletionFlush
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(deadline)/2)
 	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	return context.WithTimeout(ctx, limit)
+}
+
+// commitPollInterval is how often a deletion looks whether the commits before it have ended.
+const commitPollInterval = 20 * time.Millisecond
+
+// awaitCommits waits until the committed transactions have stored their records and positions in a
+// topic. A publication skips a deleted topic, so an undelete would show a part of a transaction.
+func (s *Service) awaitCommits(ctx context.Context, t *metadata.Topic) error {
+	if t.Transactions == 0 {
+		return nil
+	}
+	ctx, cancel := limitDeletionWait(ctx)
 	defer cancel()
-	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
-	if requested := req.GetFlushTimeout(); requested != nil { // it limits the flush, but not the read
+	table, err := s.deps.ControlPlane.ReadTransactions(ctx)
+	if err == nil {
+		// Later commits overlap the deletion, so they need not precede it, and cannot delay it.
+		err = s.awaitPublished(ctx, table.ListCommitsIn(t.UID))
+	}
+	if err != nil {
+		return fmt.Errorf("a committed transaction may still be writing to it: retry, or give up that part of the "+
+			"transaction with `malachi topic delete %s --now`: %w", t.Name, storage.ErrUnavailable)
+	}
+	return nil
+}
+
+func (s *Service) awaitPublished(ctx context.Context, commits []*transaction.Record) error {
+	for len(commits) > 0 {
+		if err := pause.For(ctx, commitPollInterval); err != nil {
+			return err
+		}
+		table, err := s.deps.ControlPlane.ReadTransactions(ctx)
+		if err != nil {
+			return err
+		}
+		commits = slices.DeleteFunc(commits, table.HasEnded)
+	}
+	return nil
+}
+
+// flushBeforeDeletion returns "" if the flush has finished, and otherwise the reason. It leaves all
+// refusals to the deletion.
+func (s *Service) flushBeforeDeletion(ctx context.Context, t *metadata.Topic, req *v1.DeleteTopicRequest) string {
+	switch {
+	case t.DeletionProtection:
+		return "the topic was protected when the call began"
+	case skipsFlush(req):
+		return "the request left no time for it"
+	case req.GetExpectMetaVersion() != 0:
+		return "a flush would change the expected version"
+	}
+	ctx, cancel := limitDeletionWait(ctx)
+	defer cancel()
+	if requested := req.GetFlushTimeout(); requested != nil {
 		var stop context.CancelFunc
 		ctx, stop = context.WithTimeout(ctx, requested.AsDuration())
 		defer stop()
 	}
-	switch {
-	case err != nil:
-		return nil, metadata.SavedUnknown, "the topic's metadata was unavailable"
-	case t.DeletionProtection:
-		return t, metadata.SavedUnknown, "the topic was protected when the call began"
-	case skipsFlush(req):
-		whyNot = "the request left no time for it"
-	case req.GetExpectMetaVersion() != 0:
-		whyNot = "a flush would change the expected version"
-	default:
-		whyNot = s.deps.Tier.FlushBeforeDeletion(ctx, t)
-	}
-	if s.shouldDrain(req, t) {
-		return t, metadata.SavedPart, whyNot // the end of the drain records what was saved
-	}
-	return t, s.deps.Tier.FindSaved(t), whyNot
+	return s.deps.Tier.FlushBeforeDeletion(ctx, t)
 }
 
 // ListDeletedTopics lists the deletions that are recent enough for an undelete.
@@ -240,14 +252,15 @@ func (s *Service) PurgeTopic(ctx context.Context, req *v1.PurgeTopicRequest) (*v
 	if uid.IsZero() {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set uid: `malachi topic list --deleted` shows it")
 	}
-	purged, err := s.deps.PurgeTopic(ctx, req.GetName(), uid)
+	others := make([]storage.TopicUID, len(req.GetOtherUids()))
+	for i, text := range req.GetOtherUids() {
+		if others[i], err = storage.ParseTopicUID(text); err != nil {
+			return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "other_uids", Cause: err}
+		}
+	}
+	removed, err := s.deps.PurgeTopic(ctx, req.GetName(), uid, others...)
 	if err != nil {
 		return nil, fmt.Errorf("purge topic %s: %w", req.GetName(), err)
 	}
-	out := &v1.PurgeTopicResponse{Objects: uint64(purged.Removed.Count), Bytes: uint64(purged.Removed.Bytes)}
-	for _, d := range purged.Copies {
-		out.RemainingCopies = append(out.RemainingCopies,
-			&v1.DeletedTopic{Name: d.Name, Uid: d.UID.String(), DeleteTime: rpc.Timestamp(d.Time)})
-	}
-	return out, nil
+	return &v1.PurgeTopicResponse{Objects: uint64(removed.Count), Bytes: uint64(removed.Bytes)}, nil
 }

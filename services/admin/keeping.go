@@ -20,8 +20,8 @@ const namedReductions = 100
 
 func now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
-func (s *Service) consent(confirmed bool) controlplane.Consent {
-	return controlplane.Consent{Confirmed: confirmed, ClockFault: s.deps.ClockFault()}
+func (s *Service) confirmation(confirmed, isDeclarative bool) controlplane.Confirmation {
+	return controlplane.Confirmation{Confirmed: confirmed, IsDeclarative: isDeclarative, ClockFault: s.deps.ClockFault()}
 }
 
 // reductionsToProto counts all reductions, and names the listed ones.
@@ -51,11 +51,18 @@ func firstReductions(all []root.Reduction) *v1.Reductions {
 
 // changePolicy applies an update, and returns the topics that keep less. They are listed after the
 // update, so a topic that is bound concurrently is named here or in the response to its binding.
-func (s *Service) changePolicy(ctx context.Context, u controlplane.PolicyUpdate) (*v1.Reductions, error) {
+// previewed is as in checkPreviewed.
+func (s *Service) changePolicy(
+	ctx context.Context, u controlplane.PolicyUpdate, previewed string,
+) (*v1.Reductions, error) {
 	var change root.Change
 	u.Check = func(c root.Change) error {
 		change = c
-		return s.requireBuckets(c.Before, c.After)
+		if err := s.requireBuckets(c.Before, c.After); err != nil || previewed == "" || !u.MayDelete() {
+			return err
+		}
+		topics, complete := s.deps.Cluster.ReadOrCachedTopics(ctx)
+		return checkPreviewed(previewed, c.Reductions(topics), !complete)
 	}
 	if _, err := s.deps.Cluster.UpdatePolicy(ctx, u); err != nil || !u.MayDelete() {
 		return &v1.Reductions{}, err
@@ -66,28 +73,35 @@ func (s *Service) changePolicy(ctx context.Context, u controlplane.PolicyUpdate)
 	return out, nil
 }
 
-// changeTopic applies an update, and names the topic if it keeps less.
+// changeTopic applies an update, and names the topic if it keeps less. previewed is as in
+// checkPreviewed.
 func (s *Service) changeTopic(
-	ctx context.Context,
-	u controlplane.TopicUpdate,
+	ctx context.Context, u controlplane.TopicUpdate, previewed string,
 ) (*metadata.Topic, *v1.Reductions, error) {
 	var change root.Change
 	var before *metadata.Topic
-	u.Observe = func(st *root.State, t *metadata.Topic) { change.Before, before = st, t }
+	u.Review = func(c root.Change, t, next *metadata.Topic) error {
+		change, before = c, t
+		return checkPreviewed(previewed, listReduction(c, t, next), false)
+	}
 	after, err := s.deps.ControlPlane.UpdateTopic(ctx, u)
 	if err != nil {
 		return nil, nil, err
 	}
-	change.After, change.Time = change.Before, now()
 	if u.DeriveOverrides != nil {
 		if st, err := s.deps.Cluster.ReadState(ctx); err == nil { // see changePolicy
 			change.After = st
 		}
 	}
-	if r, less := change.Compare(before, after); less {
-		return after, firstReductions([]root.Reduction{r}), nil
+	return after, firstReductions(listReduction(change, before, after)), nil
+}
+
+// listReduction has one entry if a topic keeps less after its change, and otherwise none.
+func listReduction(c root.Change, before, after *metadata.Topic) []root.Reduction {
+	if r, less := c.Compare(before, after); less {
+		return []root.Reduction{r}
 	}
-	return after, &v1.Reductions{}, nil
+	return nil
 }
 
 // addKeeping describes what a topic keeps.

@@ -119,8 +119,8 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	}
 	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), Create: true, Settings: set, Unset: req.GetUnset(), Nonce: nonce,
-		Consent: s.consent(req.GetConfirmDeletion()),
-	})
+		Confirmation: s.confirmation(req.GetConfirmDeletion(), false),
+	}, req.GetPreviewed())
 	if err != nil {
 		return nil, err
 	}
@@ -139,8 +139,8 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	}
 	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset(),
-		IsDeclarative: req.GetDeclarative(), Consent: s.consent(req.GetConfirmDeletion()),
-	})
+		Confirmation: s.confirmation(req.GetConfirmDeletion(), req.GetDeclarative()),
+	}, req.GetPreviewed())
 	if err != nil {
 		return nil, err
 	}

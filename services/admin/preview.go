@@ -23,6 +23,7 @@ const maxPreviewWarnings = 10
 type preview struct {
 	root.Change
 	req        *v1.PreviewPolicyRequest
+	how        controlplane.Confirmation
 	bindings   map[string]string // assumed policies, by topic
 	reductions []root.Reduction
 	incomplete bool
@@ -39,14 +40,14 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 	if req.GetTopic() != "" {
 		err = s.previewBinding(ctx, p)
 	} else {
-		err = s.previewAllTopics(ctx, p)
+		err = cmp.Or(s.previewAllTopics(ctx, p), p.how.CheckCanHoldAll(p.Before.Level, p.reductions))
 		p.out.Risks = p.listPolicyRisks()
 	}
 	if err != nil {
 		return nil, err
 	}
 	out := &p.out
-	out.RisksAssessed = true
+	out.RisksAssessed, out.Digest = true, digestReductions(p.reductions, p.incomplete)
 	if req.GetOnlyReductions() {
 		var listed []root.Reduction
 		listed, out.NextPageToken, err = selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{PageSize: namedReductions}),
@@ -91,14 +92,15 @@ func (s *Service) startPreview(ctx context.Context, req *v1.PreviewPolicyRequest
 	if err != nil {
 		return nil, err
 	}
-	p := &preview{req: req, bindings: bindings}
+	how := controlplane.Confirmation{Confirmed: req.GetConfirmDeletion(), IsDeclarative: req.GetDeclarative()}
+	p := &preview{req: req, how: how, bindings: bindings}
 	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
 	}
 	if p.Change, err = s.deps.Cluster.PreviewPolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), Create: req.GetCreate(), Settings: set, Unset: req.GetUnset(),
-		IsDeclarative: req.GetDeclarative(), Consent: controlplane.Consent{Confirmed: req.GetConfirmDeletion()},
+		Confirmation: p.how,
 	}, assumed...); err != nil {
 		return nil, err
 	}
@@ -112,7 +114,9 @@ func (s *Service) previewBinding(ctx context.Context, p *preview) error {
 	}
 	bound := new(*t)
 	bound.Policy = storedPolicyName(p.req.GetName())
-	bound = withHold(p.Change, t, bound, p.req.GetConfirmDeletion())
+	if bound, err = withHold(p.Change, p.how, t, bound); err != nil {
+		return err
+	}
 	p.out.Warnings = listTopicWarnings(p.After, bound)
 	p.out.Risks = listKeepingRisks(p.Change, t, bound)
 	return s.addEffect(ctx, p, t, bound)

@@ -161,10 +161,7 @@ func (s *Service) resizeTopic(
 	if err != nil {
 		return nil, err
 	}
-	return &v1.UpdateTopicResponse{
-		Topic: s.describeTopic(ctx, job.Topic), Splits: job.Splits, Merges: job.Merges,
-		OrderWarning: describeMovedKeys(t, job.Topic, req.Partitioner != nil),
-	}, nil
+	return &v1.UpdateTopicResponse{Topic: s.describeTopic(ctx, job.Topic), Splits: job.Splits, Merges: job.Merges}, nil
 }
 
 // checkMinRanges refuses a minimum that cannot apply, before the request has changed anything.
@@ -217,27 +214,6 @@ func namePartitioner(t *metadata.Topic) string {
 		return ""
 	}
 	return t.Partitions.Partitioner.String()
-}
-
-// describeMovedKeys returns a warning if an update can separate a key from its earlier records.
-func describeMovedKeys(before, after *metadata.Topic, setsPartitioner bool) string {
-	p, added := after.Partitions, after.Partitions.Count > before.Partitions.Count
-	written := slices.ContainsFunc(after.Ranges(), func(r *metadata.Range) bool { return r.Len() > 0 })
-	switch {
-	case p.Count < 2 || !written:
-		return ""
-	case added && p.Partitioner == partition.XXHash:
-		return "the earlier records of a key stay in their partition, so Kafka consumers can read its later records " +
-			"and tombstones first. Malachi's consumers keep the order only of keys that Malachi's clients write"
-	case added:
-		return "the earlier records of a key stay in their partition, so consumers can read its later records first, " +
-			"and a conditional append can be refused until the key is deleted"
-	case setsPartitioner && p.PartitionerChanged:
-		return "records that another partitioner than " + p.Partitioner.String() + " has placed stay in their " +
-			"partition, so consumers can read their keys out of order, and a conditional append is refused until " +
-			"such a key is deleted"
-	}
-	return ""
 }
 
 // findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if

@@ -7,6 +7,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
@@ -14,8 +15,7 @@ import (
 
 // The functions of this file decide how a change of settings can lose records. Clients only show
 // the result and ask for consent, so that all of them judge a request alike (INV-N3). Scripts fail
-// at a risk that needs consent, so a request that once passed without it must never start to need
-// it.
+// at a risk that needs consent, so a request that starts to need it is a breaking change.
 
 func newRisk(kind v1.Risk_Kind, needsConsent bool, format string, args ...any) *v1.Risk {
 	return &v1.Risk{Kind: kind, NeedsConsent: needsConsent, Text: fmt.Sprintf(format, args...)}
@@ -127,11 +127,13 @@ func bindsToHiddenLoss(c root.Change, before *metadata.Topic, r root.Reduction) 
 	return will.Compaction || (!r.IsHeld() && (inheritsAge || inheritsSize))
 }
 
-// withHold returns after with the hold that the control plane would store for its change.
-func withHold(c root.Change, before, after *metadata.Topic, confirmed bool) *metadata.Topic {
+// withHold returns after with the hold that the control plane would store for its change, or the
+// error with which it would refuse the change.
+func withHold(c root.Change, how controlplane.Confirmation, before, after *metadata.Topic) (*metadata.Topic, error) {
+	hold, err := how.ChooseHold(c, before, after)
 	held := *after
-	held.Hold = cmp.Or(c.HoldAfter(before, after, confirmed), before.Hold)
-	return &held
+	held.Hold = cmp.Or(hold, before.Hold)
+	return &held, err
 }
 
 // storedPolicyName returns a policy's name as a topic stores it.

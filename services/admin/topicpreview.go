@@ -26,6 +26,9 @@ const maxAssumedForTopic = 2
 // the topic, but checks neither quotas nor the caller's grants for policies.
 func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error) {
 	update := cmp.Or(req.GetUpdate(), &v1.UpdateTopicRequest{})
+	if req.GetDeletion() {
+		return s.previewDeletion(ctx, update.GetName(), update.GetUid())
+	}
 	u, err := s.parseTopicUpdate(ctx, update)
 	if err != nil {
 		return nil, err
@@ -42,21 +45,23 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 	if err != nil {
 		return nil, err
 	}
-	change := root.Change{Before: st, After: controlplane.Assume(st, assumed...), Time: now()}
+	change := root.Change{Before: st, After: controlplane.Assume(st, assumed...), Time: now(), HoldsAll: u.IsDeclarative}
 	next, err := s.applySettings(ctx, change.After, t, u, update)
 	if err != nil {
 		return nil, fmt.Errorf("topic %s: %w", t.Name, err)
 	}
 	// As in the control plane, only a binding or overrides can confirm.
-	next = withHold(change, t, next, u.Confirmed && u.DeriveOverrides != nil)
-
-	out := &v1.PreviewTopicResponse{Reductions: &v1.Reductions{}}
-	if u.DeriveOverrides != nil || u.DeletionProtection != nil {
-		out.Risks = append(listKeepingRisks(change, t, next), listOrderRisks(change, assumed, t, next)...)
-		if r, less := change.Compare(t, next); less {
-			out.Reductions = firstReductions([]root.Reduction{r})
-		}
+	u.Confirmed = u.Confirmed && u.DeriveOverrides != nil
+	if next, err = withHold(change, u.Confirmation, t, next); err != nil {
+		return nil, err
 	}
+
+	var reductions []root.Reduction
+	out := &v1.PreviewTopicResponse{}
+	if u.DeriveOverrides != nil || u.DeletionProtection != nil {
+		out.Risks, reductions = listKeepingRisks(change, t, next), listReduction(change, t, next)
+	}
+	out.Reductions, out.Digest = firstReductions(reductions), digestReductions(reductions, false)
 	if update.GetUpgrade() {
 		for _, risk := range out.Risks { // the request names no setting, so its author may not expect them
 			risk.NeedsConsent = true
@@ -72,6 +77,15 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 	}
 	out.Risks = append(out.Risks, moves...)
 	return out, nil
+}
+
+func (s *Service) previewDeletion(ctx context.Context, name, uid string) (*v1.PreviewTopicResponse, error) {
+	t, err := s.readTopicWithUID(ctx, name, uid)
+	if err != nil {
+		return nil, err
+	}
+	risks, err := s.listDeletionRisks(ctx, t)
+	return &v1.PreviewTopicResponse{Risks: risks}, err
 }
 
 // applySettings returns a copy of t with the settings of an update, or the update's error.
@@ -102,65 +116,32 @@ func (s *Service) applySettings(
 	return &next, gate.CheckProtectionIn(st, t, next.Policy, next.Overrides)
 }
 
-// listOrderRisks returns a risk if a topic's change deletes records only while some of the assumed
-// changes are missing.
-func listOrderRisks(c root.Change, assumed []controlplane.PolicyUpdate, before, after *metadata.Topic) []*v1.Risk {
-	if before.DeletionProtection && after.DeletionProtection { // such an order is refused or held
-		return nil
-	}
-	interim := []*root.State{c.Before}
-	for _, u := range assumed {
-		interim = append(interim, controlplane.Assume(c.Before, u))
-	}
-	was, will := c.Before.KeepingOf(before, c.Time).Configured, c.After.KeepingOf(after, c.Time).Configured
-	for _, st := range interim {
-		early := st.KeepingOf(after, c.Time).Configured
-		isCause := early != st.KeepingOf(before, c.Time).Configured
-		if isCause && early.KeepsLessThan(was) && early.KeepsLessThan(will) {
-			return []*v1.Risk{newRisk(v1.Risk_DEPENDS_ON_ORDER, true,
-				"%s, if its change is applied before the change of its policy",
-				describeReduction(root.Reduction{Topic: after, Before: was, After: early}))}
-		}
-	}
-	return nil
-}
-
 // listPartitionRisks returns the risks of changing a topic's partitions or its partitioner.
 func (s *Service) listPartitionRisks(
 	ctx context.Context, st *root.State, t *metadata.Topic, req *v1.UpdateTopicRequest, named *partition.Partitioner,
-) (risks []*v1.Risk, err error) {
-	next := *t
+) (_ []*v1.Risk, err error) {
+	count := t.Partitions.Count
 	if req.KafkaPartitions != nil {
-		next.Partitions.Count = int(req.GetKafkaPartitions())
-		_, err = resize.ToPartitions(next.Partitions.Count)(t)
+		count = int(req.GetKafkaPartitions())
+		_, err = resize.ToPartitions(count)(t)
 	} else if req.Ranges != nil {
 		_, err = resize.ToRanges(int(req.GetRanges()))(t)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if next.Partitions.Count == 0 && t.IsPinned() && req.KafkaPartitions != nil {
+	if count == 0 && t.IsPinned() && req.KafkaPartitions != nil {
 		return []*v1.Risk{newRisk(v1.Risk_INVALIDATES_OFFSETS, true,
 			"topic %s would become elastic: its Kafka consumers will fail, and lose their offsets", t.Name)}, nil
 	}
-	changesPartitioner := named != nil && *named != t.Partitions.Partitioner
-	if changesPartitioner {
-		next.Partitions.Partitioner, next.Partitions.PartitionerChanged = *named, true
-	}
-	moved := describeMovedKeys(t, &next, changesPartitioner)
-	if moved == "" {
+	// While the choice is open, the topic's partitioner has placed no key.
+	replacesPartitioner := named != nil && *named != t.Partitions.Partitioner && t.Partitions.Choice != partition.Open
+	movesKeys := count > 1 && (count > t.Partitions.Count || replacesPartitioner)
+	if !movesKeys || !s.mayHaveRecords(ctx, t) {
 		return nil, nil
 	}
-	risks = append(risks,
-		newRisk(v1.Risk_MOVES_KEYS, false, "keys of topic %s can move to another partition: %s", t.Name, moved))
-	if p, _ := st.PolicyOf(t); p.Compaction && next.Partitions.Count > t.Partitions.Count && s.mayHaveRecords(ctx, t) {
-		risks = append(risks, newRisk(v1.Risk_MOVES_COMPACTED_KEYS, true,
-			"topic %s is compacted, and its records would stay in their partitions while their keys move, so a Kafka "+
-				"consumer could end with an old value, or without a key: create a topic with %d partitions, the same "+
-				"policy and overrides, and its producers' partitioner, and fill it with `malachi copy`",
-			t.Name, next.Partitions.Count))
-	}
-	return risks, nil
+	p, _ := st.PolicyOf(t)
+	return []*v1.Risk{riskOfMovedKeys(t, count, p.Compaction)}, nil
 }
 
 // mayHaveRecords is also true if a primary does not respond.

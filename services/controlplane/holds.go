@@ -19,39 +19,56 @@ import (
 // listTimeout bounds the wait for a metadata shard, which a change of a policy does not need.
 const listTimeout = 3 * time.Second
 
-// Consent decides when a change that makes a protected topic keep less takes effect.
-type Consent struct {
-	// Confirmed applies the change immediately. Otherwise it is held for retainrules.HoldDuration,
-	// or refused if that is not possible.
+// Confirmation decides when a change that makes a topic keep less takes effect.
+type Confirmation struct {
+	// Confirmed applies the change immediately. Otherwise it is held in protected topics for
+	// retainrules.HoldDuration, or refused if that is not possible.
 	Confirmed bool
+	// IsDeclarative means that the change is one of several that arrive in any order. It is held in
+	// all topics, because the settings between two of them can keep less than the final ones. Also
+	// see root.State.ImplyRetention.
+	IsDeclarative bool
 	// ClockFault is the reason to distrust this broker's clock, which dates the hold.
 	ClockFault string
 }
 
-// checkCanHold returns an error if the deletion in a protected topic cannot be held.
-func (c Consent) checkCanHold(topic string) error {
+// CheckCanHold returns an error if a deletion in a topic would have to be held, and cannot be.
+func (c Confirmation) CheckCanHold(level storage.Level, t *metadata.Topic) error {
 	switch {
 	case c.Confirmed:
 		return nil
+	case !t.DeletionProtection && level < storage.LevelUnprotectedHolds:
+		return fmt.Errorf("the deletion in topic %s cannot be held without deletion protection, so confirm it with "+
+			"the CLI and --yes, or else raise the level: %w",
+			t.Name, &LevelError{Needs: storage.LevelUnprotectedHolds, Cluster: level})
 	case c.ClockFault != "":
-		return fmt.Errorf("the deletion in the protected topic %s cannot be held, because this broker distrusts "+
-			"its clock (%s): use another broker, or confirm the change: %w", topic, c.ClockFault, storage.ErrUnavailable)
+		return fmt.Errorf("the deletion in topic %s cannot be held, because this broker distrusts its clock (%s): "+
+			"use another broker, or confirm the change: %w", t.Name, c.ClockFault, storage.ErrUnavailable)
 	}
 	return nil
 }
 
-// checkPolicyHolds is checkCanHold for all topics that a change of the policies affects.
-func (c Policies) checkPolicyHolds(ctx context.Context, change root.Change, consent Consent) error {
-	if consent.checkCanHold("") == nil {
-		return nil
-	}
-	topics, _ := c.ReadOrCachedTopics(ctx)
-	for _, r := range change.Reductions(topics) {
-		if r.Topic.DeletionProtection {
-			return consent.checkCanHold(r.Topic.Name)
+// CheckCanHoldAll is CheckCanHold for the topics that keep less after a change of the policies.
+func (c Confirmation) CheckCanHoldAll(level storage.Level, reductions []root.Reduction) error {
+	for _, r := range reductions {
+		if !r.Topic.DeletionProtection && !c.IsDeclarative {
+			continue
+		}
+		if err := c.CheckCanHold(level, r.Topic); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// checkPolicyHolds calls CheckCanHoldAll, but lists the topics only if it can fail.
+func (c Policies) checkPolicyHolds(ctx context.Context, change root.Change, how Confirmation) error {
+	level := change.Before.Level
+	if how.CheckCanHold(level, &metadata.Topic{DeletionProtection: !how.IsDeclarative}) == nil {
+		return nil
+	}
+	topics, _ := c.ReadOrCachedTopics(ctx)
+	return how.CheckCanHoldAll(level, change.Reductions(topics))
 }
 
 // ReadOrCachedTopics returns all active topics. If a metadata shard is unreadable, it returns the
@@ -105,7 +122,7 @@ func (c TopicCache) CachedHolds() (out []root.Reduction) {
 // stale version only holds the topic needlessly.
 func (c Topics) initialHold(s topicconfig.Settings) (h retainrules.Hold) {
 	st := c.core.CachedState()
-	if s.DeletionProtection {
+	if s.DeletionProtection || st.HoldsAllTopicsOf(s.Policy, c.core.now()) {
 		h.PolicyVersion = st.PolicyVersion
 	}
 	t := &metadata.Topic{Policy: s.Policy, Overrides: s.Overrides}
@@ -115,19 +132,28 @@ func (c Topics) initialHold(s topicconfig.Settings) (h retainrules.Hold) {
 
 // addHold completes the command for an update of t with the hold that it needs.
 func (c Topics) addHold(ctx context.Context, u TopicUpdate, t *metadata.Topic, cmd *metadata.UpdateTopic) (err error) {
-	st, rebinds := c.core.CachedState(), u.Policy != nil || u.DeriveOverrides != nil
-	if rebinds {
+	st, next := c.core.CachedState(), cmd.ApplyTo(t)
+	rebinds := u.Policy != nil || u.DeriveOverrides != nil
+	// A topic that loses its protection takes over the holds of its policies, and the cache can
+	// lack the newest one.
+	if rebinds || (t.DeletionProtection && !next.DeletionProtection) {
 		if st, err = c.core.readRoot(ctx); err != nil {
 			return err
 		}
 	}
-	if u.Observe != nil {
-		u.Observe(st, t)
+	change := root.Change{Before: st, After: st, Time: c.core.now(), HoldsAll: u.IsDeclarative}
+	u.Confirmed = u.Confirmed && rebinds
+	if cmd.Hold, err = u.ChooseHold(change, t, next); err != nil || u.Review == nil {
+		return err
 	}
-	hold := root.Change{Before: st, After: st, Time: c.core.now()}.HoldAfter(t, cmd.ApplyTo(t), rebinds && u.Confirmed)
-	if hold.End != 0 && cmd.ApplyTo(t).DeletionProtection {
-		err = u.checkCanHold(t.Name)
+	return u.Review(change, t, cmd.ApplyTo(t))
+}
+
+// ChooseHold returns root.Change.HoldAfter, or the error of CheckCanHold.
+func (c Confirmation) ChooseHold(change root.Change, before, after *metadata.Topic) (retainrules.Hold, error) {
+	hold := change.HoldAfter(before, after, c.Confirmed)
+	if hold.End <= change.Time {
+		return hold, nil
 	}
-	cmd.Hold = hold
-	return err
+	return hold, c.CheckCanHold(change.Before.Level, after)
 }

@@ -19,14 +19,12 @@ type PolicyUpdate struct {
 	ExpectVersion uint64 // 0 matches any version
 	root.Settings
 	Unset []string // names of settings that are inherited from here on
-	// IsDeclarative is as in root.State.ImplyRetention.
-	IsDeclarative bool
 	// IsCopy means that the settings come from a stored policy, so that nothing more is implied.
 	IsCopy bool
 	// Nonce makes a retry idempotent while the update is among the most recent changes. It is
 	// generated if zero.
 	Nonce metadata.Nonce
-	Consent
+	Confirmation
 	// Check, if not nil, can refuse the change. If the update succeeds, its last call had the
 	// change that was made.
 	Check func(root.Change) error
@@ -42,6 +40,7 @@ func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePoli
 	}
 	if u.MayDelete() {
 		cmd.Confirmed = u.Confirmed
+		cmd.HoldsAll = u.IsDeclarative && st.Level >= storage.LevelUnprotectedHolds
 		if u.ClockFault == "" { // a wrong time could end other holds
 			cmd.Time = now
 		}
@@ -70,7 +69,7 @@ func (c Policies) checkLevel(ctx context.Context, u PolicyUpdate) error {
 
 // UpdatePolicy durably creates or changes a policy, and returns its effective values. Errors:
 // storage.ErrInvalid (listing all problems), storage.ErrPolicyNotFound, storage.ErrConflict (it
-// exists, the version differs, there are too few brokers, or see Consent), storage.ErrUnavailable,
+// exists, the version differs, there are too few brokers, or see Confirmation), storage.ErrUnavailable,
 // storage.ErrOutcomeUnknown.
 func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
 	if u.Name == "" {
@@ -91,7 +90,7 @@ func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy
 			err = u.Check(change)
 		}
 		if err == nil && u.MayDelete() {
-			err = c.checkPolicyHolds(ctx, change, u.Consent)
+			err = c.checkPolicyHolds(ctx, change, u.Confirmation)
 		}
 		return cmd, err
 	})
@@ -108,7 +107,7 @@ func (c Policies) dryRun(st *root.State, u PolicyUpdate) (*root.UpdatePolicy, ro
 	cmd := u.command(st, now)
 	cmd.Nonce = u.Nonce
 	next, res := st.DryRun(cmd)
-	return cmd, root.Change{Before: st, After: next, Time: now}, rootError(res)
+	return cmd, root.Change{Before: st, After: next, Time: now, HoldsAll: u.IsDeclarative}, rootError(res)
 }
 
 // PreviewPolicy returns the change that an update would make after the assumed ones, and changes

@@ -52,10 +52,10 @@ type TopicUpdate struct {
 	topicconfig.Update
 	// DeriveOverrides, if not nil, derives the new overrides from the topic that is changed.
 	DeriveOverrides func(*metadata.Topic) (override.Set, error)
-	Consent
-	// Observe, if not nil, is called before each attempt. If the update succeeds, the last call had
-	// the topic that was changed, and the policies by which the change was judged.
-	Observe func(*root.State, *metadata.Topic)
+	Confirmation
+	// Review, if not nil, can refuse each attempt. If the update succeeds, the last call had the
+	// topic that was changed, and the policies by which the change was judged.
+	Review func(c root.Change, before, after *metadata.Topic) error
 }
 
 // IsEmpty reports whether u sets nothing.

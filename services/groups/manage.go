@@ -261,5 +261,5 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 	if err != nil {
 		return nil, fmt.Errorf("delete group %.250q: %w", req.GetGroup(), err)
 	}
-	return &v1.DeleteGroupResponse{UndoCommand: undo}, nil
+	return &v1.DeleteGroupResponse{UndoCommand: undo, Cursor: formatPosition(t, previous)}, nil
 }

@@ -42,6 +42,7 @@ var codes = map[v1.Reason]*kerr.Error{
 	v1.Reason_TOPIC_EXISTS:       kerr.TopicAlreadyExists,
 	v1.Reason_LIMIT_EXCEEDED:     kerr.PolicyViolation,
 	v1.Reason_CONFLICT:           kerr.PolicyViolation,
+	v1.Reason_CONSENT_REQUIRED:   kerr.PolicyViolation,
 	v1.Reason_POLICY_UNRESOLVED:  kerr.PolicyViolation,
 	v1.Reason_STALE_SEQUENCE:     kerr.OutOfOrderSequenceNumber,
 	v1.Reason_FENCED_PRODUCER:    kerr.InvalidProducerEpoch,

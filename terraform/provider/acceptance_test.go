@@ -245,7 +245,7 @@ resource "malachi_topic" "orders" {
 
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `malachi_storage_policy.week.name`, true))
 	// Which has not that retention yet.
-	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" deletes`, "Protected topics keep their records")
+	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" deletes`, "The deletion is held for a day")
 	w.apply(fmt.Sprintf(hcl, "", "orders", `"week"`, true))
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `"week"`, true))
 	w.wants(w.plan(changes), `the change of policy "week" deletes`, "of records; this cannot be undone",
@@ -261,7 +261,7 @@ resource "malachi_topic" "orders" {
 	w.configure(fmt.Sprintf(hcl, "", "orders", `"week"`, false))
 	w.terraform(0, "apply", "-auto-approve")
 	w.configure(fmt.Sprintf(hcl, "", "orders", `"nothing"`, false))
-	w.wants(w.plan(changes), `policy "nothing" immediately deletes`)
+	w.wants(w.plan(changes), `policy "nothing" deletes`, "The deletion is held for a day")
 	w.configure(fmt.Sprintf(hcl, "", "orders", `terraform_data.p.output`, true) +
 		"\nresource \"terraform_data\" \"p\" {\n  input = \"nothing\"\n}\n")
 	w.wants(w.plan(changes), "the policy of topic orders is known after the apply: data loss was not checked")

@@ -53,6 +53,8 @@ type cluster struct {
 	changes map[changeKey]*v1.PreviewPolicyRequest
 	// topicChanges holds the planned changes of overrides by topic, for the same reason.
 	topicChanges map[string]topicChange
+	// deletedGroups holds, by topic and group, the positions that this apply has deleted.
+	deletedGroups map[string]map[string]string
 	// managed holds the resources in the state. Creating one of them is a replacement. For ACLs,
 	// the kind also says whether the resource stays: see keptACL.
 	managed map[string]bool
@@ -157,6 +159,7 @@ var hints = map[v1.Reason]string{
 		"or reference it as in topic = malachi_topic.orders.name so that Terraform creates it first",
 	v1.Reason_POLICY_NOT_FOUND: "create it, or reference it as in policy = " +
 		"malachi_storage_policy.week.name so that Terraform creates it first",
+	v1.Reason_CONSENT_REQUIRED:  "set it in the topic's attribute accept, and apply that before a deletion",
 	v1.Reason_GROUP_HAS_MEMBERS: "malachi group reset and group delete have --force for that",
 	v1.Reason_UNAUTHENTICATED:   "set key_file in the provider block, or MALACHI_KEY_FILE, to a valid key",
 }

@@ -107,17 +107,14 @@ func (c *cluster) planDataLoss(
 func warnOfDeletions(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
 	var bytes uint64
 	var losing []string
-	held, when := map[string]bool{}, ""
-	for _, r := range preview.GetReductions().GetTopics() {
-		held[r.GetTopic()] = r.GetHoldEndTime() != nil || r.GetHeldUntilConfirmed()
+	when := ""
+	if r := preview.GetReductions(); r.GetHeldCount() < r.GetCount() { // at a broker of the last release
+		when = "immediately "
 	}
 	for _, t := range preview.GetTopics() {
 		if d := t.GetDeleted(); d.GetSegments() > 0 {
 			bytes += d.GetBytes()
 			losing = append(losing, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
-			if !held[t.GetTopic()] {
-				when = "immediately "
-			}
 		}
 	}
 	if len(losing) > 0 {
@@ -132,13 +129,9 @@ func warnOfDeletions(diags *diag.Diagnostics, what string, preview *v1.PreviewPo
 // warnOfRisks shows the risks of a change, and names the topics that keep less.
 func warnOfRisks(diags *diag.Diagnostics, what string, risks []*v1.Risk, r *v1.Reductions) {
 	for _, risk := range risks {
-		switch kind := risk.GetKind(); {
-		case kind == v1.Risk_KEEPS_LESS && r.GetCount() > 0:
+		if risk.GetKind() == v1.Risk_KEEPS_LESS && r.GetCount() > 0 {
 			diags.AddWarning(what+": "+risk.GetText(), explainReductions(r))
-		case kind == v1.Risk_DEPENDS_ON_ORDER:
-			diags.AddWarning(risk.GetText(),
-				"That cannot happen if the topic references the changed policies, or names them in depends_on.")
-		default:
+		} else {
 			diags.AddWarning(risk.GetText(), "")
 		}
 	}
@@ -151,8 +144,8 @@ func explainReductions(r *v1.Reductions) string {
 			"--yes, or set the retention where their compaction is set."
 	}
 	if slices.ContainsFunc(r.GetTopics(), func(t *v1.Reduction) bool { return t.GetHoldEndTime() != nil }) {
-		detail += "\nProtected topics keep their records for a day after the apply. Reverting the change within " +
-			"that day loses none of them."
+		detail += "\nThe deletion is held for a day after the apply, and reverting the change within that day " +
+			"loses no records. To delete them sooner, run `malachi topic bind TOPIC POLICY --yes`."
 	}
 	return detail
 }

@@ -261,7 +261,8 @@ func (g *group) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 		resp.Diagnostics.AddError(errorText(err), "")
 	} else if existed { // also if a retry has found the group deleted
 		// The response has the last commit, which can be later than the position that was read.
-		at.undoCommand = cmp.Or(deleted.GetUndoCommand(), at.undoCommand)
+		at.cursor = cmp.Or(deleted.GetCursor(), at.cursor)
+		g.cluster.rememberDeletedGroup(m, at.cursor)
 		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s was deleted with its position", m), at.explainRestore(m))
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
@@ -114,7 +115,7 @@ func TestPlanChecksOverrides(t *testing.T) {
 
 // Neither change deletes a record alone.
 func TestPlanWarnsOfOverridesAndPoliciesInEitherOrder(t *testing.T) {
-	w, _ := start(t)
+	w, c := start(t)
 	const hcl = `
 import {
   to = malachi_storage_policy.default
@@ -141,8 +142,19 @@ resource "malachi_topic" "orders" {
 
 	// Together these changes delete nothing, but the topic's change does if it is applied first.
 	w.apply(fmt.Sprintf(hcl, `"7d"`, "", `{ "retention.ms" = -1 }`, ""))
-	w.configure(fmt.Sprintf(hcl, "null", "", "{}", "malachi_storage_policy.default"))
-	w.wants(w.plan(changes), "would keep records for 7d", "before the change of its policy")
+	w.configure(fmt.Sprintf(hcl, "null", "", "{}", ""))
+	isHeld := func() bool {
+		return testcluster.Call(t, c.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "orders"}).
+			GetTopic().GetHoldEndTime() != nil
+	}
+	w.terraform(0, "apply", "-auto-approve", "-target=malachi_topic.orders")
+	if !isHeld() {
+		t.Error("the deletion is not held between the two changes")
+	}
+	w.terraform(0, "apply", "-auto-approve")
+	if isHeld() {
+		t.Error("the deletion is still held, although the topic keeps all records")
+	}
 }
 
 func TestPlanAdvisesAfterChangesByHand(t *testing.T) {

@@ -119,7 +119,7 @@ func TestNamingTheDefaultPartitionerKeepsIt(t *testing.T) {
 	w.plan(0)
 }
 
-func TestPartitionerIsSetAndChangedWithAWarning(t *testing.T) {
+func TestPartitionerIsChangedOnlyWithConsent(t *testing.T) {
 	w, c := start(t)
 	orders := func(name string) string {
 		return ordersWithRanges(fmt.Sprintf("null\n  kafka_partitions = 2\n  partitioner = %q", name))
@@ -128,7 +128,14 @@ func TestPartitionerIsSetAndChangedWithAWarning(t *testing.T) {
 	if err := c.Produce(t.Context(), "orders", client.Record{Key: []byte("a")}); err != nil {
 		t.Fatal(err)
 	}
-	w.wants(w.apply(orders("xxhash")), "can move to another partition")
+	w.configure(orders("xxhash"))
+	w.wants(w.plan(failed), "while their keys move", `accept = ["moved-keys"]`)
+	accepting := func(word string) string {
+		return strings.Replace(orders("xxhash"), "  partitioner", fmt.Sprintf("  accept = [%q]\n  partitioner", word), 1)
+	}
+	w.configure(accepting("all"))
+	w.wants(w.plan(failed), "want moved-keys or unread-erasures")
+	w.wants(w.apply(accepting("moved-keys")), "while their keys move")
 	w.plan(0)
 	w.configure(orders("java"))
 	w.wants(w.plan(1), "unknown partitioner")
@@ -260,7 +267,7 @@ resource "malachi_topic" "ledger" {
 	w.wants(w.plan(changes), "with the plan's other changes", named)
 	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", true))
 	w.wants(w.plan(changes), "with the plan's other changes", named)
-	w.wants(w.apply(fmt.Sprintf(hcl, `"7d"`, "null", "events", true)), "Protected topics keep their records for a day")
+	w.wants(w.apply(fmt.Sprintf(hcl, `"7d"`, "null", "events", true)), "The deletion is held for a day")
 	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", false))
 	w.wants(w.plan(changes), named)
 }

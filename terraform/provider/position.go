@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
@@ -15,12 +16,10 @@ import (
 // a computed time skips records.
 const clockMargin = time.Minute
 
-// position is what a user needs to restore a deleted group. Terraform deletes a group before its
-// topic, so an undelete of the topic does not return the group.
+// position is what restores a deleted group.
 type position struct {
-	isKafka bool
-	// undoCommand restores the exact position. It is empty if the position is unknown.
-	undoCommand string
+	// cursor is the exact position, or empty if that is unknown.
+	cursor string
 	// backlogStart is a time before the oldest uncommitted record, or else `earliest`.
 	backlogStart string
 }
@@ -34,7 +33,7 @@ func (g *group) readPosition(ctx context.Context, m groupModel) (_ position, exi
 	asked := time.Now()
 	found, err := callWithRetry(ctx, g.cluster, planTimeout, "describe group",
 		func(ctx context.Context) (*v1.DescribeGroupResponse, error) { return g.describe(ctx, m) })
-	at := position{isKafka: found.GetKafka(), backlogStart: earliest}
+	at := position{backlogStart: earliest}
 	if err != nil {
 		return at, !isGroupAbsent(err)
 	}
@@ -48,24 +47,55 @@ func (g *group) readPosition(ctx context.Context, m groupModel) (_ position, exi
 			offsets = append(offsets, next.String())
 		}
 	}
-	if to := cmp.Or(found.GetCursor(), strings.Join(offsets, ",")); to != "" {
-		at.undoCommand = m.formatReset(to)
-	}
+	at.cursor = cmp.Or(found.GetCursor(), strings.Join(offsets, ","))
 	return at, true
 }
 
 // explainRestore indents the commands, because Terraform wraps all other lines.
 func (at position) explainRestore(m groupModel) string {
-	text := "An undelete of the topic does not restore this group, and a new group begins at `start`. "
-	switch {
-	case at.undoCommand == "":
-		text += "Its exact position is unknown. To restore the group, run this command, " +
+	text := "If the apply deletes its topic too, an undelete of the topic restores the group. Otherwise, "
+	if at.cursor == "" {
+		text = "Its exact position is unknown. To restore the group, run this command, " +
 			"which skips no record but can redeliver some:\n  " + m.formatReset(at.backlogStart)
-	case at.isKafka:
-		text += "To restore the group, run this command. If an undelete has moved the Kafka offsets, " +
-			"add the number that it printed to each offset:\n  " + at.undoCommand
-	default:
-		text += "To restore the group, run:\n  " + at.undoCommand
+	} else {
+		text += "this command does:\n  " + m.formatReset(at.cursor)
 	}
 	return text + "\nThen import the group before you apply again."
+}
+
+// rememberDeletedGroup keeps a position for restoreDeletedGroups. It ignores an unknown one.
+func (c *cluster) rememberDeletedGroup(m groupModel, cursor string) {
+	if cursor == "" {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	topic, name := m.Topic.ValueString(), m.Group.ValueString()
+	if c.deletedGroups == nil {
+		c.deletedGroups = map[string]map[string]string{}
+	}
+	if c.deletedGroups[topic] == nil {
+		c.deletedGroups[topic] = map[string]string{}
+	}
+	c.deletedGroups[topic][name] = cursor
+}
+
+// restoreDeletedGroups stores the positions that this apply has deleted in a topic again, just
+// before the topic is deleted. Terraform deletes a group before its topic, and a group's resource
+// cannot know that the topic follows. The topic's deletion then saves the groups for an undelete.
+func (c *cluster) restoreDeletedGroups(ctx context.Context, topic string) error {
+	c.mu.Lock()
+	cursors := maps.Clone(c.deletedGroups[topic])
+	c.mu.Unlock()
+	for name, cursor := range cursors {
+		reset := &v1.ResetGroupRequest{Topic: topic, Group: name, To: &v1.ResetGroupRequest_Cursor{Cursor: cursor}}
+		_, err := callWithRetry(ctx, c, callTimeout, "reset group",
+			func(ctx context.Context) (*v1.ResetGroupResponse, error) { return c.Groups().ResetGroup(ctx, reset) })
+		// A consumer that has created the group again has a position of its own.
+		if err != nil && !isGroupAbsent(err) && reasonOf(err) != v1.Reason_GROUP_HAS_MEMBERS {
+			return fmt.Errorf("topic %s was not deleted, because an undelete would lack its group %s: %w. Restore the "+
+				"group with the command in its warning, or apply again to delete the topic without it", topic, name, err)
+		}
+	}
+	return nil
 }

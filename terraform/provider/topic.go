@@ -36,6 +36,7 @@ type topicModel struct {
 	DeletionProtection types.Bool   `tfsdk:"deletion_protection"`
 	Policy             types.String `tfsdk:"policy"`
 	Overrides          types.Map    `tfsdk:"overrides"`
+	Accept             types.Set    `tfsdk:"accept"`
 	UID                types.String `tfsdk:"uid"`
 	CreateTime         types.String `tfsdk:"create_time"`
 }
@@ -106,6 +107,11 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Description: "All [overrides](overrides.md) of the policy, such as `retention_max_age`. " +
 					"`{}` removes them. If it is unset, they are not managed.",
 			},
+			"accept": schema.SetAttribute{
+				Optional: true, ElementType: types.StringType, Validators: []validator.Set{rule(validateRisk)},
+				Description: "The [risks](consent.md) that changes of this topic may take: `moved-keys` or " +
+					"`unread-erasures`. A deletion uses the value that was last applied.",
+			},
 			"uid": schema.StringAttribute{
 				Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated.",
 			},
@@ -165,6 +171,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		t.planCreate(ctx, next, &resp.Diagnostics)
 	case destroy || !next.Name.Equal(now.Name):
 		t.planDelete(ctx, now.Name.ValueString(), "", &resp.Diagnostics)
+		if err := t.cluster.checkDeletion(ctx, now); err != nil {
+			resp.Diagnostics.AddError(errorText(err), "")
+		}
 		if !destroy { // Terraform hides the warnings of the creation that follows
 			t.cluster.warnOfDeletedTopic(ctx, next.Name.ValueString(), &resp.Diagnostics)
 		}
@@ -184,6 +193,7 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		t.planPartitions(ctx, now, next, call, &resp.Diagnostics)
 		if proto.Size(call) > 0 {
 			call.Name, call.AllowHold = now.Name.ValueString(), len(call.GetOverrides()) > 0
+			call.Declarative, call.Accept = true, next.listAccepted()
 			if !next.Policy.IsUnknown() && !next.Policy.Equal(now.Policy) {
 				call.Policy = next.Policy.ValueStringPointer()
 			}
@@ -271,7 +281,7 @@ func countRecords(d *v1.DescribeTopicResponse) (n uint64) {
 
 func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.Diagnostics) {
 	call := t.cluster.plannedChange(policy)
-	call.Topic = name
+	call.Topic, call.Declarative = name, true
 	switch err := t.cluster.planDataLoss(ctx, diags, fmt.Sprintf("policy %q", policy), call); {
 	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
 		diags.AddAttributeWarning(path.Root("policy"),
@@ -494,7 +504,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool, di
 	}
 	if proto.Size(call) > 0 {
 		call.Name, call.Uid = now.Name.ValueString(), found.GetTopic().GetUid()
-		call.AllowHold = len(call.GetOverrides()) > 0
+		call.AllowHold, call.Declarative, call.Accept = len(call.GetOverrides()) > 0, true, next.listAccepted()
 		var updated *v1.UpdateTopicResponse
 		updated, err = callWithRetry(ctx, t.cluster, timeout, "update topic",
 			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
@@ -537,10 +547,16 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	counting, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	found, _ := t.describe(counting, m.Name.ValueString())
+	if found == nil || found.GetTopic().GetUid() == m.UID.ValueString() {
+		if err := t.cluster.restoreDeletedGroups(ctx, m.Name.ValueString()); err != nil {
+			resp.Diagnostics.AddError(errorText(err), "")
+			return
+		}
+	}
 	deleted, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic",
 		func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
 			return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{
-				Name: m.Name.ValueString(), Uid: m.UID.ValueString(),
+				Name: m.Name.ValueString(), Uid: m.UID.ValueString(), Accept: m.listAccepted(),
 			})
 		})
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {

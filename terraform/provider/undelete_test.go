@@ -93,7 +93,7 @@ func wantLag(t *testing.T, c *client.Client, want uint64) {
 	}
 }
 
-func TestWarningsRestoreADeletedGroup(t *testing.T) {
+func TestWarningOrUndeleteRestoresADeletedGroup(t *testing.T) {
 	w, c := startTiered(t)
 	orders := ordersWithOverrides("null", false)
 	w.apply(orders)
@@ -115,9 +115,8 @@ func TestWarningsRestoreADeletedGroup(t *testing.T) {
 	w.configure(orders + billing)
 	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
 	w.terraform(0, "plan", "-destroy", "-out=saved")
-	destroyed := findReset(t, w.terraform(0, "apply", "-no-color", "saved"))
+	w.terraform(0, "apply", "-no-color", "saved")
 	undeleteOrders(t, c)
-	resetBilling(t, c, destroyed)
 	wantLag(t, c, 7)
 	w.terraform(0, "import", "malachi_topic.orders", "orders")
 	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
@@ -125,17 +124,31 @@ func TestWarningsRestoreADeletedGroup(t *testing.T) {
 	wantLag(t, c, 7)
 }
 
-func TestWarningsRestoreADeletedKafkaGroup(t *testing.T) {
+func TestUndeleteRestoresADestroyedKafkaGroup(t *testing.T) {
 	w, c := startTiered(t)
 	w.apply(ordersWithRanges("null\n  kafka_partitions = 1\n  deletion_protection = false") + billing)
 	produceOrders(t, c, 10)
 	testcluster.Call(t, c.Groups().DeleteGroup, &v1.DeleteGroupRequest{Topic: "orders", Group: "billing"})
 	resetBilling(t, c, "0@3")
 	w.wants(w.terraform(0, "plan", "-no-color", "-destroy", "-out=saved"), "group reset orders billing --to 0@3")
-	offsets := findReset(t, w.terraform(0, "apply", "-no-color", "saved"))
+	w.terraform(0, "apply", "-no-color", "saved")
 	undeleteOrders(t, c)
-	resetBilling(t, c, offsets)
 	wantLag(t, c, 7)
+}
+
+func TestPlanRefusesToDeleteErasuresThatATableNeeds(t *testing.T) {
+	w, c := startTiered(t)
+	w.apply(ordersWithRanges("1\n  deletion_protection = false"))
+	testcluster.Call(t, c.Groups().ResetGroup, &v1.ResetGroupRequest{
+		Topic: "orders", Group: "iceberg-1",
+		To: &v1.ResetGroupRequest_Start{Start: &v1.StartPosition{At: &v1.StartPosition_Earliest{Earliest: true}}},
+	})
+	testcluster.Call(t, c.Compaction().EraseKey, &v1.EraseKeyRequest{
+		Topic: "orders", Key: &v1.Payload{Form: &v1.Payload_Text{Text: "ann"}},
+	})
+	w.wants(w.terraform(failed, "plan", "-no-color", "-destroy"), "iceberg-1", `accept = ["unread-erasures"]`)
+	w.apply(ordersWithRanges("1\n  deletion_protection = false\n  accept = [\"unread-erasures\"]"))
+	w.terraform(0, "destroy", "-auto-approve")
 }
 
 func TestPlanWarnsOfTakingTheNameOfADeletedTopic(t *testing.T) {

@@ -91,7 +91,6 @@ var flagAliases = map[string]string{
 	"bootstrap-server": "server",
 	"broker-list":      "server",
 	"brokers":          "server",
-	"partitions":       "ranges",
 	"every":            "interval",
 	"plan":             "dry-run",
 	"looks":            "count",

@@ -7,7 +7,7 @@ import { ActionForm } from "../ui/Dialog";
 import { Facts, Notice, Stat, Stats } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
-import { parseChange, printSettings } from "./settings";
+import { parseChange } from "./settings";
 
 const effects = { deleted: "Deleted", uploaded: "Uploaded", evicted: "Evicted" };
 type Effect = keyof typeof effects;
@@ -27,7 +27,7 @@ function usePreview(name: string, edits: Record<string, string>): UseQueryResult
   });
 }
 
-/** Adds the broker's suggestions to a change, shows what it would do to stored data, and applies it. */
+/** Shows what a change would do to stored data, and applies it. */
 export function ReviewChange({
   policy,
   edits,
@@ -38,9 +38,7 @@ export function ReviewChange({
   onApplied: () => void;
 }): ReactNode {
   const { name, version } = policy;
-  const suggested = printSettings(usePreview(name, edits).data?.suggestedSettings);
-  const change = { ...edits, ...suggested };
-  const preview = usePreview(name, change); // the same query, unless there are suggestions
+  const preview = usePreview(name, edits);
   const confirmDeletion = deletesRecords(preview.data);
   return (
     <ActionForm
@@ -48,17 +46,12 @@ export function ReviewChange({
       confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(change), confirmDeletion }, slow);
+        const confirmation = { confirmDeletion, previewed: preview.data?.digest ?? "" };
+        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits), ...confirmation }, slow);
         onApplied();
       }}
     >
-      <Facts rows={Object.entries(change).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
-      {Object.keys(suggested).length > 0 && (
-        <p>
-          The inherited retention is turned off, so that the last record of each key stays. To let it expire, enter a
-          value or <code>inherit</code>.
-        </p>
-      )}
+      <Facts rows={Object.entries(edits).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
       <Effects preview={preview} />
     </ActionForm>
   );

@@ -99,12 +99,6 @@ export function printSetting(settings: PolicySettings | undefined, field: DescFi
   return all.find((s) => s.field === field)?.print(settings[field.localName as keyof PolicySettings] as never) ?? "";
 }
 
-/** Returns the values of all settings that are set, by setting name. */
-export function printSettings(settings: PolicySettings | undefined): Record<string, string> {
-  const texts = all.map(({ field }) => [field.name, printSetting(settings, field)] as const);
-  return Object.fromEntries(texts.filter(([, text]) => text !== ""));
-}
-
 export interface Change {
   settings: PolicySettings;
   unset: string[];

@@ -30,7 +30,9 @@ export function ChangeForm(props: {
       confirm={needsConsent ? update?.name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        await admin.updateTopic({ ...update, confirmDeletion }, { timeoutMs: 600_000 });
+        const accept = preview.data?.risks.map((risk) => risk.accept).filter(Boolean) ?? [];
+        const previewed = preview.data?.digest ?? "";
+        await admin.updateTopic({ ...update, confirmDeletion, accept, previewed }, { timeoutMs: 600_000 });
       }}
     >
       {props.children}

@@ -6,7 +6,7 @@ import { useCaller } from "../api/caller";
 import { admin, slow } from "../api/client";
 import { navigate } from "../lib/location";
 import { parsePairs } from "../lib/pairs";
-import { deletesRecords, Effects } from "../policies/ReviewChange";
+import { deletesRecords, Effects, Warnings } from "../policies/ReviewChange";
 import { ActionForm } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
 
@@ -175,7 +175,7 @@ export function BindTopic({ topic }: { topic: Topic }): ReactNode {
       submit="Apply"
       confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
-      action={() => updateIfUnchanged(shown, { name, policy, confirmDeletion })}
+      action={() => updateIfUnchanged(shown, { name, policy, confirmDeletion, previewed: preview.data?.digest ?? "" })}
     >
       <PolicyField current={current} onChange={setPolicy} />
       {isChange && <Effects preview={preview} />}
@@ -221,20 +221,27 @@ export function ProtectTopic({ topic }: { topic: Topic }): ReactNode {
         A protected topic cannot be deleted. Retention still applies, but an unconfirmed change that makes it keep less
         is held for a day.
       </p>
-      {topic.holdEndTime && (
-        <Notice tone="warn">Removing the protection ends the hold. The topic then keeps only {topic.keeps}.</Notice>
-      )}
     </ActionForm>
   );
 }
 
 export function DeleteTopic({ topic }: { topic: Topic }): ReactNode {
+  const { name, uid } = topic;
+  const preview = useQuery({
+    queryKey: ["deletion preview", uid],
+    queryFn: ({ signal }) => admin.previewTopic({ update: { name, uid }, deletion: true }, { signal, ...slow }),
+    refetchInterval: false,
+    gcTime: 0,
+  });
+  // Without a preview, the broker refuses a risky deletion, and the dialog then previews it again.
+  const risks = preview.data?.risks ?? [];
   return (
     <ActionForm
       submit="Delete topic"
-      confirm={topic.name}
-      action={async () => {
-        await admin.deleteTopic({ name: topic.name, uid: topic.uid }, slow);
+      confirm={name}
+      action={async (field) => {
+        const accept = risks.map((risk) => risk.accept).filter((word) => field(word) !== "");
+        await admin.deleteTopic({ name, uid, accept }, slow);
         navigate("/topics");
       }}
     >
@@ -242,6 +249,10 @@ export function DeleteTopic({ topic }: { topic: Topic }): ReactNode {
         This deletes all records and consumer groups of the topic. If it is tiered, it is first flushed for up to five
         seconds, and an admin can undelete it while it is listed as recently deleted.
       </p>
+      <Warnings texts={risks.map((risk) => risk.text)} />
+      {risks.map(({ accept }) => (
+        <Checkbox key={accept} label={`Accept ${accept}, and delete the topic anyway`} name={accept} />
+      ))}
     </ActionForm>
   );
 }

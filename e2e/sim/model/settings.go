@@ -163,12 +163,14 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 		case less && !shown:
 			return Violate("surprise", "%s kept %+v, and now keeps %+v, but only %q were shown",
 				t.Name, before[t], t.Effective(), change.Shown)
-		case !t.Protected || (confirmed && !change.OnlyLimits):
+		case confirmed && !change.OnlyLimits:
 			t.holds = nil
 		case confirmed:
 			for i, h := range t.holds {
 				t.holds[i].keeps = Keeps{Compacts: h.keeps.Compacts}
 			}
+		case !t.Protected: // a hold outlasts the protection, but only until the change is reverted
+			t.holds = slices.DeleteFunc(t.holds, func(h hold) bool { return !t.Effective().IsLess(h.keeps) })
 		case less:
 			t.holds = append(t.holds, hold{before[t], change.Sent.Add(HoldTime)})
 		}

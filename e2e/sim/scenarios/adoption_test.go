@@ -230,7 +230,7 @@ func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 				f.deleteFlushed("copy")
 				f.Cluster.Bucket.Heal()
 				if strings.Contains(remove, "delete") {
-					f.expect(5, "topic purge t --yes --uid "+uid, "topic purge copy")
+					f.expect(5, "topic purge t --yes --uid "+uid, "other deleted topics (copy)")
 				}
 				f.Sleep(grace * 3 / 4)
 				f.run("sweep")

@@ -303,7 +303,9 @@ func TestSplitThatOutlivesItsLockWaitsForLaterTransactions(t *testing.T) {
 		commitPinned("first")
 		added := make(chan error, 1)
 		go func() {
-			_, err := admin.UpdateTopic(f.ctx, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(2))})
+			_, err := admin.UpdateTopic(f.ctx, &v1.UpdateTopicRequest{
+				Name: topic, KafkaPartitions: new(int32(2)), Accept: []string{"moved-keys"},
+			})
 			added <- err
 		}()
 		f.until("the lock is aborted", f.abortLayoutLock)

@@ -183,7 +183,7 @@ func TestConvertedTopicEqualsOneThatWasCreatedWithPartitions(t *testing.T) {
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
 		f.createTopic(topic, 2, "")
 		f.produceKeys(topic, 10)
-		f.expect(0, "topic update t --kafka-partitions 3")
+		f.expect(0, "topic update t --kafka-partitions 3 --accept moved-keys")
 		if got := f.readTopic(topic); len(got.GetLegacyBehaviors()) > 0 || !got.GetPartitionerProvisional() {
 			f.t.Errorf("got %v, want no legacy behavior, and an open choice of the partitioner", got)
 		}

@@ -68,7 +68,7 @@ func TestEveryBrokerKeepsTheGracePeriodOfADeletion(t *testing.T) {
 }
 
 func TestPurgeSparesWhatAnotherTopicNeeds(t *testing.T) {
-	inv.Covers(t, "INV-B7")
+	inv.Covers(t, "INV-B7", "INV-U1")
 	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
 		const purge = "topic purge t --yes --uid "
 		first := f.createNumbered(20, "")
@@ -81,17 +81,26 @@ func TestPurgeSparesWhatAnotherTopicNeeds(t *testing.T) {
 		f.expect(5, purge+first, "topic t still reads")
 		f.requireNumbered(20)
 		f.deleteFlushed(topic)
-		f.expect(5, purge+first, "topic purge t --uid "+second)
 
-		for _, uid := range []string{second, first, first} {
-			out := f.expect(0, purge+uid)
-			if strings.Contains(out, "topic purge t --uid "+first) != (uid == second) {
-				f.t.Errorf("only the purge of the second topic should name the first, but got: %s", out)
-			}
-			if n := f.countObjectsOf(uid); n != 0 {
+		// Each of the two would leave the records in the other.
+		stored := f.countObjectsOf(first) + f.countObjectsOf(second)
+		f.expect(5, purge+first, "topic purge t --uid "+first+" --uid "+second)
+		f.expect(5, purge+second, "topic purge t --uid "+second+" --uid "+first)
+		f.createTopic(other, 1, "")
+		unrelated := f.readTopic(other).GetUid()
+		f.deleteFlushed(other)
+		f.expect(2, purge+second+" --uid "+first+" --uid "+unrelated, "shares its records")
+		if n := f.countObjectsOf(first) + f.countObjectsOf(second); n != stored || n == 0 {
+			f.t.Errorf("the refused purges have left %d of %d objects, want all", n, stored)
+		}
+
+		for _, uids := range []string{first + " --uid " + second, second + " --uid " + first, first} {
+			f.expect(0, purge+uids)
+			if n := f.countObjectsOf(first) + f.countObjectsOf(second); n != 0 {
 				f.t.Errorf("%d objects remain, want none", n)
 			}
 		}
+		f.expect(0, "topic purge "+other+" --yes --uid "+unrelated)
 		f.expect(5, "topic undelete t", "has been purged")
 		if listed := call(f, f.admin().ListDeletedTopics, &v1.ListDeletedTopicsRequest{}); len(listed.Topics) > 0 {
 			f.t.Errorf("got %v, want no topic to undelete", listed)

@@ -70,7 +70,9 @@ func (f *fixture) requireSameRecords(got, want []*kgo.Record) {
 // setPartitions returns once each broker's cache has the change.
 func (f *fixture) setPartitions(n int32) {
 	f.t.Helper()
-	call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: &n})
+	call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{
+		Name: topic, KafkaPartitions: &n, Accept: []string{"moved-keys"},
+	})
 	for _, b := range f.Running() {
 		call(f, f.adminOf(b).DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	}

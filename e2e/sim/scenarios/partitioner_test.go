@@ -81,7 +81,9 @@ func TestFirstMisplacedKeyMarksTheTopic(t *testing.T) {
 			if w := f.awaitWarning(); !strings.Contains(w.GetText(), advice) {
 				f.t.Errorf("got the warning %v, want %q", w, advice)
 			}
-			call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, Partitioner: new(p.String())})
+			call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{
+				Name: topic, Partitioner: new(p.String()), Accept: []string{"moved-keys"},
+			})
 			send()
 		}
 	})
@@ -114,7 +116,7 @@ func TestTransactionsMarkOnlyMisplacedKeys(t *testing.T) {
 		if w := f.awaitWarning(); !strings.Contains(w.GetText(), "--partitioner murmur2") {
 			f.t.Fatalf("got the warning %v, want one that names murmur2", w)
 		}
-		f.expect(0, "topic update t --partitioner crc32")
+		f.expect(0, "topic update t --partitioner crc32 --accept moved-keys")
 		commit(partitioning.CRC32)
 		requireNoWarning()
 	})

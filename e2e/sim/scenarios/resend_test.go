@@ -25,9 +25,13 @@ func (f *fixture) createPartitioned(partitioner string) {
 }
 
 func (f *fixture) changePlacement(to string) {
-	req := &v1.UpdateTopicRequest{Name: topic, Partitioner: &to}
+	req := &v1.UpdateTopicRequest{
+		Name: topic, Partitioner: &to, Accept: []string{"moved-keys"},
+	}
 	if n, err := strconv.Atoi(to); err == nil {
-		req = &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(n))}
+		req = &v1.UpdateTopicRequest{
+			Name: topic, KafkaPartitions: new(int32(n)), Accept: []string{"moved-keys"},
+		}
 	}
 	call(f, f.admin().UpdateTopic, req)
 }

@@ -485,7 +485,9 @@ func TestConversionWaitsForKafkaTransactions(t *testing.T) {
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
 		f.createTopic(topic, 1, "")
 		f.abandon("k", "staged by key", 10*time.Second)
-		_, err := f.admin().UpdateTopic(f.ctx, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(2))})
+		_, err := f.admin().UpdateTopic(f.ctx, &v1.UpdateTopicRequest{
+			Name: topic, KafkaPartitions: new(int32(2)), Accept: []string{"moved-keys"},
+		})
 		if err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
 			f.t.Fatalf("the conversion returned %v", err)
 		}

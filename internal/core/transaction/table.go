@@ -151,6 +151,24 @@ func (t *Table) Unfinished(from string) iter.Seq[*Record] {
 	}
 }
 
+// ListCommitsIn returns the committed transactions that may still store records or positions in a
+// topic.
+func (t *Table) ListCommitsIn(topic storage.TopicUID) (commits []*Record) {
+	for r := range t.Unfinished("") {
+		movesGroup := slices.ContainsFunc(r.Positions, func(p Position) bool { return p.Topic == topic })
+		if r.State == Committing && (movesGroup || r.FindTarget(topic) != nil) {
+			commits = append(commits, r)
+		}
+	}
+	return commits
+}
+
+// HasEnded reports whether a commit of an earlier table is no longer being published.
+func (t *Table) HasEnded(commit *Record) bool {
+	now := t.Find(commit.ID)
+	return now.State != Committing || now.Commit != commit.Commit
+}
+
 // Count returns the number of records and their size.
 func (t *Table) Count() (records, bytes int) {
 	if t == nil {

@@ -76,9 +76,10 @@ func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []ac
 		needs = append(needs, access.Need{Actions: append(anyOf(access.Manage), byACL...), Name: r.GetName()})
 	}
 	addsPartitions := r.GetKafkaPartitions() > 0 &&
-		setsOnly(r, "name", "uid", "expect_meta_version", "kafka_partitions")
+		setsOnly(r, "name", "uid", "expect_meta_version", "kafka_partitions", "accept", "previewed", "declarative")
 	changesSettings := len(r.GetOverrides()) > 0 && !hasNativeOverride(r.GetOverrides()) &&
-		setsOnly(r, "name", "uid", "expect_meta_version", "overrides", "allow_hold")
+		setsOnly(r, "name", "uid", "expect_meta_version", "overrides", "allow_hold",
+			"accept", "previewed", "declarative")
 	_, reassigns := r.GetOverrides()[override.NameReplicas]
 	switch {
 	case addsPartitions:

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"strings"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -18,6 +19,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -39,6 +41,7 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_TOPIC_NOT_FOUND:     connect.CodeNotFound,
 	v1.Reason_TOPIC_EXISTS:        connect.CodeAlreadyExists,
 	v1.Reason_CONFLICT:            connect.CodeFailedPrecondition,
+	v1.Reason_CONSENT_REQUIRED:    connect.CodeFailedPrecondition,
 	v1.Reason_SEGMENT_NOT_FOUND:   connect.CodeNotFound,
 	v1.Reason_RANGE_NOT_FOUND:     connect.CodeNotFound,
 	v1.Reason_BROKER_NOT_FOUND:    connect.CodeNotFound,
@@ -283,6 +286,12 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 			detail.Metadata = map[string]string{"limit": "token_keys"}
 		}
 		return codes[detail.Reason], d.Text, detail, true
+	}
+	if r, ok := errors.AsType[*consent.Refusal](err); ok {
+		detail := &v1.ErrorDetail{
+			Reason: v1.Reason_CONSENT_REQUIRED, Metadata: map[string]string{"accept": strings.Join(r.Words(), ",")},
+		}
+		return codes[detail.Reason], storage.Text(err), detail, true
 	}
 	if errors.Is(err, context.Canceled) {
 		return connect.CodeCanceled, "canceled", &v1.ErrorDetail{Reason: v1.Reason_DEADLINE}, true

@@ -112,12 +112,19 @@ func IsUndeletedFrom(uid, source storage.TopicUID) bool {
 }
 
 // SelectCopies returns the deleted topics that share records with a topic, because a series of
-// undeletes links them in either direction.
+// undeletes or restores links them in either direction.
 func SelectCopies(all []Deletion, uid storage.TopicUID) (copies []Deletion) {
+	sources := map[storage.TopicUID][]storage.TopicUID{}
+	for _, d := range all {
+		sources[d.UID] = d.Sources
+	}
+	comesFrom := func(later, earlier storage.TopicUID) bool {
+		return IsUndeletedFrom(later, earlier) || slices.Contains(sources[later], earlier)
+	}
 	seen := map[storage.TopicUID]bool{uid: true}
 	for queue := []storage.TopicUID{uid}; len(queue) > 0; queue = queue[1:] {
 		for _, d := range all {
-			isLinked := IsUndeletedFrom(queue[0], d.UID) || IsUndeletedFrom(d.UID, queue[0])
+			isLinked := comesFrom(queue[0], d.UID) || comesFrom(d.UID, queue[0])
 			if isLinked && !seen[d.UID] {
 				seen[d.UID] = true
 				queue = append(queue, d.UID)

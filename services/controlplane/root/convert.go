@@ -209,7 +209,7 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 func (p NamedPolicy) Held() (out []*intrav1.HeldChange) {
 	for _, h := range p.held {
 		out = append(out, &intrav1.HeldChange{
-			Version: h.version, EndTime: int64(h.end), KeepsAll: h.keepsAll,
+			Version: h.version, EndTime: int64(h.end), KeepsAll: h.keepsAll, HoldsAll: h.holdsAll,
 			Undo: policyUpdateToProto(&UpdatePolicy{Change: h.former, Unset: h.unset}),
 		})
 	}
@@ -238,7 +238,8 @@ func (p *NamedPolicy) SetHeld(records []*intrav1.HeldChange) {
 		var d decoder
 		undo := d.decodeUpdatePolicy(cmp.Or(r.Undo, &intrav1.UpdatePolicy{}))
 		p.held = append(p.held, heldChange{
-			max(r.Version, 1), storage.Time(r.EndTime), undo.Change, undo.Unset, r.KeepsAll || d.bad || r.Undo == nil,
+			version: max(r.Version, 1), end: storage.Time(r.EndTime), former: undo.Change, unset: undo.Unset,
+			keepsAll: r.KeepsAll || d.bad || r.Undo == nil, holdsAll: r.HoldsAll,
 		})
 	}
 }

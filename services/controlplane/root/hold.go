@@ -20,14 +20,16 @@ type heldChange struct {
 	unset   []string // the settings that were inherited
 	// keepsAll means that the earlier settings are unknown, or that the policy did not exist.
 	keepsAll bool
+	// holdsAll means that the change is also held for topics without protection.
+	holdsAll bool
 }
 
 // Keeping describes what a topic keeps at some time.
 type Keeping struct {
 	// Configured follows from the topic's settings. Lasting adds the hold of an inherited
-	// retention, which has no end. Enforced also adds the hold of a protected topic.
+	// retention, which has no end. Enforced also adds the hold that lasts a day.
 	Configured, Lasting, Enforced retainrules.Rules
-	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
+	// HoldEnd is when the hold that lasts a day ends, or 0 if there is none.
 	HoldEnd storage.Time
 	// firstEnd is when the first of the changes that make up that hold is no longer held.
 	firstEnd storage.Time
@@ -56,11 +58,12 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 	named, _ := s.NamedPolicy(t.Policy)
 	lasting := named.lastingRules(t)
 	k := Keeping{Configured: rules, Lasting: lasting, Enforced: lasting}
-	if !t.DeletionProtection {
-		return k
-	}
-	if now < t.Hold.End {
+	// Below the level, removing the protection has ended the stored hold.
+	if now < t.Hold.End && (t.DeletionProtection || s.Level >= storage.LevelUnprotectedHolds) {
 		k.hold(t.Hold.Rules, t.Hold.End)
+	}
+	if !t.DeletionProtection && !s.HoldsAllTopicsOf(t.Policy, now) {
+		return k
 	}
 	// Undo the held changes of both policies, newest first.
 	own, base := s.startUndo(t.Policy), s.startUndo(DefaultPolicy)
@@ -76,7 +79,7 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 			return k
 		}
 		switch c := newest.undoNext(); {
-		case now >= c.end:
+		case now >= c.end, !t.DeletionProtection && !c.holdsAll:
 		case c.keepsAll:
 			k.hold(retainrules.Rules{}, c.end)
 		default:
@@ -90,6 +93,14 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 			k.hold(former.lastingRules(t), c.end)
 		}
 	}
+}
+
+// HoldsAllTopicsOf reports whether a change of a policy, or of "default", is held even for the
+// policy's topics without protection.
+func (s *State) HoldsAllTopicsOf(policy string, now storage.Time) bool {
+	holdsAll := func(c heldChange) bool { return c.holdsAll && now < c.end }
+	return slices.ContainsFunc(s.startUndo(policy).held, holdsAll) ||
+		slices.ContainsFunc(s.startUndo(DefaultPolicy).held, holdsAll)
 }
 
 // undoing is a policy whose held changes are being undone. Every scan does that for every protected
@@ -157,7 +168,7 @@ func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
 	next := *after
 	next.Hold.Inherited = c.inheritedHoldAfter(before, after, confirmed)
-	h := c.protectedHoldAfter(before, &next, confirmed)
+	h := c.timedHoldAfter(before, &next, confirmed)
 	if h.IsZero() && next.Hold.Inherited == before.Hold.Inherited {
 		return retainrules.Hold{}
 	}
@@ -166,29 +177,34 @@ func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainr
 	return h
 }
 
-// protectedHoldAfter is the part of HoldAfter for protected topics.
-func (c Change) protectedHoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
+// timedHoldAfter is the part of HoldAfter that lasts a day.
+func (c Change) timedHoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
 	// The stored hold covers changes of the topic's own binding and overrides. The root group holds
 	// the changes of a policy.
 	hasSameSettings := before.Policy == after.Policy && before.Overrides == after.Overrides
-	keepsStoredHold := !confirmed && before.DeletionProtection && hasSameSettings
-	if !after.DeletionProtection || keepsStoredHold {
+	if !confirmed && hasSameSettings && before.DeletionProtection == after.DeletionProtection {
+		return retainrules.Hold{}
+	}
+	was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time)
+	startsHolds := after.DeletionProtection || c.HoldsAll
+	if !startsHolds && was.HoldEnd == 0 && will.HoldEnd == 0 {
 		return retainrules.Hold{}
 	}
 	// KeepingOf ignores the held policy changes up to this version, so the new hold must include
 	// their effect. That is why it stores was.Enforced.
 	h := retainrules.Hold{PolicyVersion: c.After.PolicyVersion}
-	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time); {
+	keepsLess := will.Configured.KeepsLessThan(was.Configured) || will.Lasting.KeepsLessThan(was.Lasting)
+	switch {
 	case confirmed:
-	case will.Configured.Compaction != retainrules.CompactionOff &&
+	case startsHolds && will.Configured.Compaction != retainrules.CompactionOff &&
 		after.Overrides.Declared.CompactionLag() < before.Overrides.Declared.CompactionLag():
 		// Rules have no lag, so the topic keeps its superseded records by not being compacted.
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
 		h.Rules.Compaction, h.Rules.Tombstones = retainrules.CompactionOff, tiering.Limit[time.Duration]{}
-	case will.Configured.KeepsLessThan(was.Configured), will.Lasting.KeepsLessThan(was.Lasting):
-		// This change keeps less, and starts a new hold.
+	case startsHolds && keepsLess:
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
-	case will.Configured.KeepsLessThan(was.Enforced): // an earlier hold continues until its original end
+	case will.Configured.KeepsLessThan(was.Enforced):
+		// An earlier hold continues until its original end, also if the protection is removed.
 		h.Rules, h.End = was.Enforced, was.HoldEnd
 	}
 	return h
@@ -222,7 +238,9 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) (_ []h
 	}
 	// For each deleting setting that the update changes, record the former value, or that the
 	// setting was inherited.
-	undo := heldChange{version: version, end: c.Time + storage.Time(retainrules.HoldDuration), keepsAll: c.Create}
+	undo := heldChange{
+		version: version, end: c.Time + storage.Time(retainrules.HoldDuration), keepsAll: c.Create, holdsAll: c.HoldsAll,
+	}
 	next := p.Settings.Change(c.Change, c.Unset)
 	for _, name := range named {
 		switch f := settings[settingIndex(name)]; {
@@ -243,6 +261,7 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) (_ []h
 		// Dropping the oldest change loses its settings. Its successor therefore keeps all records
 		// until both have ended, which can only delay deletions (INV-F1).
 		held[1].keepsAll, held[1].end = true, max(held[0].end, held[1].end)
+		held[1].holdsAll = held[0].holdsAll || held[1].holdsAll
 		held = held[1:]
 	}
 	return held, true

@@ -63,7 +63,7 @@ func keptBy(p Policy) (kept recordSet) {
 	return kept
 }
 
-// promise says that a protected topic keeps some records until a time.
+// promise says that a topic keeps some records until a time.
 type promise struct {
 	kept  recordSet
 	until storage.Time
@@ -87,13 +87,14 @@ var holdPolicies = []string{DefaultPolicy, "a", "b"}
 
 func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
 
-func (w *holdWorld) randomPolicyCommand(confirmed bool) Command {
+func (w *holdWorld) randomPolicyCommand(confirmed, holdsAll bool) Command {
 	st, r := w.machine.State(), w.random
 	c := &UpdatePolicy{
 		Name:          pick(r, holdPolicies...),
 		ExpectVersion: st.PolicyVersion,
 		Time:          w.now,
 		Confirmed:     confirmed,
+		HoldsAll:      holdsAll,
 	}
 	binary.BigEndian.PutUint64(c.Nonce[:], st.PolicyVersion)
 	_, exists := st.NamedPolicy(c.Name)
@@ -126,7 +127,7 @@ func (w *holdWorld) randomPolicyCommand(confirmed bool) Command {
 func (w *holdWorld) randomTopicCommand() (c metadata.UpdateTopic) {
 	switch r := w.random; r.IntN(8) {
 	case 0:
-		c.DeletionProtection = new(r.IntN(4) > 0)
+		c.DeletionProtection = new(r.IntN(3) > 0)
 	case 1, 2, 3:
 		c.Overrides = &override.Set{
 			Cleanup: override.Cleanup(r.IntN(4)),
@@ -143,13 +144,14 @@ func (w *holdWorld) step() {
 	w.now += pick(w.random, 1, day/100, day/100, day/7, day/2)
 	confirmed, before := w.random.IntN(4) == 0, slices.Clone(w.topics)
 	change := Change{Before: w.machine.State(), After: w.machine.State(), Time: w.now}
+	change.HoldsAll = change.Before.Level >= storage.LevelUnprotectedHolds && w.random.IntN(3) == 0
 	if i := w.random.IntN(2 * len(w.topics)); i < len(w.topics) {
 		c := w.randomTopicCommand()
 		c.Hold = change.HoldAfter(before[i], c.ApplyTo(before[i]), confirmed)
 		w.topics[i] = c.ApplyTo(before[i])
 		w.history = append(w.history, fmt.Sprintf("%d confirmed=%t %+v", w.now, confirmed, *w.topics[i]))
 	} else {
-		c := w.randomPolicyCommand(confirmed)
+		c := w.randomPolicyCommand(confirmed, change.HoldsAll)
 		apply(w.T, w.machine, c)
 		change.After = w.machine.State()
 		entry, _ := Encode(c)
@@ -176,8 +178,12 @@ func (w *holdWorld) judge(c Change, before, after *metadata.Topic, confirmed boo
 	lasted, lasts := c.Before.EnforcedPolicyOf(before, math.MaxInt64), c.After.EnforcedPolicyOf(after, math.MaxInt64)
 	lost := keptBy(former)&^keptBy(configured) | keptBy(lasted)&^keptBy(lasts)
 	switch {
-	case !after.DeletionProtection, named && confirmed:
+	case named && confirmed, !after.DeletionProtection && c.After.Level < storage.LevelUnprotectedHolds:
 		w.promises[after.Name] = nil
+	case !after.DeletionProtection && !c.HoldsAll: // it follows this change, but earlier holds continue
+		for i := range w.promises[after.Name] {
+			w.promises[after.Name][i].kept &^= lost
+		}
 	case lost != 0:
 		w.promises[after.Name] = append(w.promises[after.Name], promise{lost, w.now + day})
 		w.held++
@@ -211,13 +217,13 @@ func (w *holdWorld) checkPromises(st *State) {
 func TestRandomChangesAreNamedAndHeld(t *testing.T) {
 	inv.Covers(t, "INV-F1")
 	held, named := 0, 0
-	for seed := range uint64(600) {
+	for seed := range uint64(900) {
 		w := &holdWorld{
 			T: t, random: rand.New(rand.NewPCG(seed, 0)), machine: New(storage.CurrentLevel),
 			promises: map[string][]promise{},
 		}
 		found := founding(1)
-		found.Level = []storage.Level{storage.LevelHolds, storage.LevelInheritedHolds}[seed%2]
+		found.Level = []storage.Level{storage.LevelHolds, storage.LevelInheritedHolds, storage.CurrentLevel}[seed%3]
 		want(t, w.machine, found, OutcomeOK)
 		for i, policy := range holdPolicies {
 			w.topics = append(
@@ -348,7 +354,7 @@ func BenchmarkReductionsOf10000HeldTopics(b *testing.B) {
 		Nonce: nonce(1), ExpectVersion: 1, Change: Settings{RetentionMaxAge: age(time.Hour)}, Time: 1,
 	})
 	for b.Loop() {
-		if n := len((Change{before, after, 1}).Reductions(slices.Values(topics))); n != len(topics) {
+		if n := len((Change{Before: before, After: after, Time: 1}).Reductions(slices.Values(topics))); n != len(topics) {
 			b.Fatalf("got %d reductions, want %d", n, len(topics))
 		}
 	}

@@ -58,7 +58,7 @@ func retentionAfter(t *testing.T, level storage.Level, steps string) string {
 			}
 			c.Overrides = &set
 		}
-		hold := Change{m.State(), m.State(), 1}.HoldAfter(topic, c.ApplyTo(topic), confirmed)
+		hold := Change{Before: m.State(), After: m.State(), Time: 1}.HoldAfter(topic, c.ApplyTo(topic), confirmed)
 		c.Hold = retainrules.HoldFromProto(hold.ToProto())
 		topic = c.ApplyTo(topic)
 	}

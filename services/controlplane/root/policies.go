@@ -327,10 +327,12 @@ type UpdatePolicy struct {
 	// settings that the update names.
 	Time      storage.Time
 	Confirmed bool
+	// HoldsAll holds the change for topics without deletion protection too.
+	HoldsAll bool
 }
 
 func (c *UpdatePolicy) requiredLevel() storage.Level {
-	level := storage.FloorLevel
+	level := max(storage.FloorLevel, storage.LevelIf(c.HoldsAll, storage.LevelUnprotectedHolds))
 	for _, f := range settings {
 		if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
 			level = max(level, f.since)
@@ -346,7 +348,7 @@ func (c *UpdatePolicy) encodeTo(p *intrav1.RootCommand) {
 func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 	p := &intrav1.UpdatePolicy{
 		Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create,
-		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
+		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed, HoldsAll: c.HoldsAll,
 		ImpliesMaxAge: c.Change.Implied[retainrules.ByAge], ImpliesMaxBytes: c.Change.Implied[retainrules.BySize],
 	}
 	for f := range c.Change.CopyTo(p) {
@@ -371,7 +373,7 @@ func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 func (d *decoder) decodeUpdatePolicy(p *intrav1.UpdatePolicy) *UpdatePolicy {
 	c := &UpdatePolicy{
 		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
-		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
+		Time: storage.Time(p.Time), Confirmed: p.Confirmed, HoldsAll: p.HoldsAll,
 	}
 	c.Change.Implied = Implied{retainrules.ByAge: p.ImpliesMaxAge, retainrules.BySize: p.ImpliesMaxBytes}
 	for f := range c.Change.CopyFrom(p) {

@@ -34,6 +34,8 @@ func (r Reduction) CompareNames(other Reduction) int {
 type Change struct {
 	Before, After *State
 	Time          storage.Time
+	// HoldsAll means that the change of a topic's own settings is held even without protection.
+	HoldsAll bool
 }
 
 // Compare reports whether a topic keeps less if it changes from before to after, which may be the

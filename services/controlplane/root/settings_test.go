@@ -15,7 +15,7 @@ func TestTableHasEveryPolicyFieldOfTheProtos(t *testing.T) {
 	for message, others := range map[proto.Message][]string{
 		&v1.PolicySettings{}: nil,
 		&intrav1.UpdatePolicy{}: {
-			"nonce", "expect_version", "name", "create", "time", "confirmed", "unset", "implies_max_age", "implies_max_bytes",
+			"nonce", "expect_version", "name", "create", "time", "confirmed", "unset", "holds_all", "implies_max_age", "implies_max_bytes",
 		},
 	} {
 		want := slices.Sorted(slices.Values(append(SettingNames(), others...)))

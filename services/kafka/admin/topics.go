@@ -13,6 +13,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/api/gate"
@@ -218,13 +219,35 @@ func (s service) createPartitions(
 		case int(requested.Count) <= t.Partitions.Count || requested.Count > partition.Max:
 			err = kafka.Fail(kerr.InvalidPartitions, "%d partitions: want more than the current %d, and at most %d",
 				requested.Count, t.Partitions.Count, partition.Max)
-		case !req.ValidateOnly:
-			_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic,
-				&v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), KafkaPartitions: &requested.Count})
+		default:
+			err = s.addPartitions(ctx, c, t, requested.Count, req.ValidateOnly)
 		}
 		out := kmsg.CreatePartitionsResponseTopic{Topic: requested.Topic}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
 		res.Topics = append(res.Topics, out)
 	}
 	return nil
+}
+
+// addPartitions accepts that keys move, which every user of Kafka's call expects. In a compacted
+// topic, the wrong order would last, so it needs the consent of a native client.
+func (s service) addPartitions(
+	ctx context.Context, c *kafka.Call, t *metadata.Topic, count int32, validateOnly bool,
+) error {
+	update := &v1.UpdateTopicRequest{
+		Name: t.Name, Uid: t.UID.String(), KafkaPartitions: &count, Accept: []string{consent.MovedKeys},
+	}
+	preview, err := kafka.CallNative(ctx, c, api.AdminServicePreviewTopicProcedure, s.Native.PreviewTopic,
+		&v1.PreviewTopicRequest{Update: update})
+	for _, risk := range preview.GetRisks() {
+		if risk.GetKind() == v1.Risk_MOVES_COMPACTED_KEYS {
+			return kafka.Fail(kerr.PolicyViolation, "the topic is compacted, so a consumer could end with a key's old "+
+				"value after the key has moved: copy the records to a new topic, or run "+
+				"`malachi topic update %s --kafka-partitions %d --accept %s`", t.Name, count, risk.GetAccept())
+		}
+	}
+	if err == nil && !validateOnly {
+		_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic, update)
+	}
+	return err
 }

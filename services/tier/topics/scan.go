@@ -118,7 +118,7 @@ func (s Scanner) Run(
 // hasTimedPolicy reports whether time alone can change the limits that apply to a topic: when a
 // hold ends, or the allowance for segments that an erasure sealed.
 func (v *View) hasTimedPolicy(t *metadata.Topic) bool {
-	return (t.DeletionProtection && v.CachedState().KeepingOf(t, v.Now()).HoldEnd != 0) ||
+	return v.CachedState().KeepingOf(t, v.Now()).HoldEnd != 0 ||
 		(len(t.Compaction.Erasures) > 0 && v.countSealedForErasures(t, v.Now()) > 0)
 }
 

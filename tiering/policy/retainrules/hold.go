@@ -8,19 +8,19 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// HoldDuration is how long a protected topic keeps its records after an unconfirmed change.
+// HoldDuration is how long a topic keeps its records after a change that is held.
 const HoldDuration = 24 * time.Hour
 
 // Hold is the part of a topic's hold that is stored with the topic. The root group stores the
 // changes of policies, so that one command holds any number of topics.
 type Hold struct {
-	// Rules stay in force until End, in addition to the settings of a protected topic.
+	// Rules stay in force until End, in addition to the topic's settings.
 	Rules Rules
 	End   storage.Time
 	// PolicyVersion is the version of the policies when the hold was set. Earlier changes of
 	// policies do not hold the topic: Rules include them, or they were confirmed.
 	PolicyVersion uint64
-	// Inherited applies with or without protection.
+	// Inherited is the part without an end.
 	Inherited Inherited
 }
 

@@ -56,6 +56,7 @@ A change that can delete records needs confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
+		req.Previewed = review.previewed
 		// An ACL does not allow a confirmation, so it is sent only if the change would wait for
 		// one.
 		reductions := previewed.GetReductions().GetTopics()

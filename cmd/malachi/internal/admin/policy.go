@@ -70,7 +70,7 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		resp, err := session.CallAdmin(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
-			Name: args[0], Settings: set, Unset: unset, ConfirmDeletion: confirmed,
+			Name: args[0], Settings: set, Unset: unset, ConfirmDeletion: confirmed, Previewed: review.previewed,
 		})
 		if err != nil {
 			return err
@@ -190,6 +190,7 @@ key. Both always need confirmation or --yes.`,
 		}
 		resp, err := session.CallAdmin(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
 			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset, ConfirmDeletion: confirmed,
+			Previewed: review.previewed,
 		})
 		if err != nil {
 			return err

@@ -18,6 +18,7 @@ type preview interface {
 	GetRisks() []*v1.Risk
 	GetReductions() *v1.Reductions
 	GetWarnings() []string
+	GetDigest() string
 }
 
 // review shows the risks of a command's change, and asks for consent.
@@ -27,6 +28,9 @@ type review struct {
 	yes, dryRun bool
 	// isUnconfirmed means that the preview left out what --yes would delete.
 	isUnconfirmed bool
+	// previewed is set by confirm. It makes the broker refuse the change if that would delete more
+	// than a terminal has shown.
+	previewed string
 }
 
 // addReview adds --yes and --dry-run to a command.
@@ -80,8 +84,13 @@ func (r *review) confirm(p preview) (bool, error) {
 	if asks {
 		reportReductions(r.std, p.GetReductions(), "would keep")
 	}
-	reportRisks(r.std, p.GetRisks())
-	if !asks && !slices.ContainsFunc(p.GetRisks(), (*v1.Risk).GetNeedsConsent) {
+	if !r.yes && r.canConfirm() {
+		r.previewed = p.GetDigest()
+	}
+	// The broker itself asks for the risks that have a word for --accept.
+	risks := slices.DeleteFunc(slices.Clone(p.GetRisks()), func(risk *v1.Risk) bool { return risk.GetAccept() != "" })
+	reportRisks(r.std, risks)
+	if !asks && !slices.ContainsFunc(risks, (*v1.Risk).GetNeedsConsent) {
 		return r.yes, nil
 	}
 	return true, flags.Confirm(r.cmd.Context(), r.std, r.yes, "Apply the change? Its effects cannot be undone.")

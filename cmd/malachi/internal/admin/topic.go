@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 )
@@ -251,6 +252,7 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 		expect        uint64
 		ranges        int32
 		partitions    int32
+		accept        []string
 	)
 	cmd := &cobra.Command{
 		Use:               "update TOPIC",
@@ -263,12 +265,14 @@ keep running, and per-key order is preserved. Repeat an interrupted command to
 resume it.
 
 --kafka-partitions converts the topic so that Kafka consumers can read it, or
-adds partitions. Its earlier records are in partition 0. A value of 0 makes the
-topic elastic again. That invalidates all Kafka offsets, and needs confirmation
-or --yes. A compacted topic with records gains partitions only with --move-keys.
+adds partitions. A value of 0 makes the topic elastic again. That invalidates
+all Kafka offsets, and needs confirmation or --yes.
 
 --partitioner makes Malachi's writers choose the same partition for a key as the
-topic's Kafka producers do. Existing records stay in their partitions.`,
+topic's Kafka producers do.
+
+Existing records stay in their partitions. A topic with records therefore needs
+--accept moved-keys to get another partitioner, or more partitions than one.`,
 		Example: `  malachi topic update orders --ranges 8
   malachi topic update orders --label team=shop --unset-label owner
   malachi topic update orders --deletion-protection=false`,
@@ -278,8 +282,7 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
 	fl.Var(flags.Count(&partitions, 0), "kafka-partitions", "new number of Kafka partitions, 1 to 2048; 0 for none")
 	partitioner := addPartitionerFlag(cmd)
-	moveKeys := fl.Bool("move-keys", false,
-		"add partitions to a compacted topic, although Kafka consumers can then end with old values")
+	flags.Accept(cmd, &accept, consent.MovedKeys)
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
@@ -291,7 +294,7 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 		if err != nil {
 			return err
 		}
-		req := &v1.UpdateTopicRequest{Name: args[0], ExpectMetaVersion: expect}
+		req := &v1.UpdateTopicRequest{Name: args[0], ExpectMetaVersion: expect, Accept: accept}
 		if fl.Changed("deletion-protection") {
 			req.DeletionProtection = &protect
 		}
@@ -319,54 +322,50 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			}
 			return review.show(out.Value, previewed)
 		}
-		if err := confirmTopicUpdate(review, req, *moveKeys); err != nil {
-			return err
-		}
 		return session.With(cmd, func(s *session.Session) error {
+			if err := confirmTopicUpdate(review, s, req); err != nil {
+				return err
+			}
 			timeout := session.CallTimeout
 			if resizes {
 				timeout = session.LongCall
 			}
 			resp, err := updateWithLabels(req, set, unset, func() (*v1.DescribeTopicResponse, error) {
 				return describeTopic(cmd.Context(), s, req.GetName())
-			}, func() (*v1.UpdateTopicResponse, error) {
-				return session.CallWithTimeout(cmd.Context(), s, timeout, "update topic", s.Admin().UpdateTopic, req)
+			}, func() (resp *v1.UpdateTopicResponse, err error) {
+				err = flags.WithConsent(cmd.Context(), std, review.yes, &req.Accept, func() (err error) {
+					resp, err = session.CallWithTimeout(cmd.Context(), s, timeout, "update topic",
+						s.Admin().UpdateTopic, req)
+					return err
+				})
+				return resp, err
 			})
 			if err != nil {
 				return err
 			}
-			if warning := resp.GetOrderWarning(); warning != "" {
-				terminal.Say(std.Err, "malachi: warning: %s", warning)
-			}
 			if req.Ranges != nil {
 				terminal.Say(std.Err, "%s", describeResize(resp))
 			}
-			reportReductions(std, resp.GetReductions(), "will keep")
 			return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 		})
 	}
 	return cmd
 }
 
-// confirmTopicUpdate reviews a change of partitions or protection. Only --move-keys consents to
-// moving the keys of a compacted topic.
-func confirmTopicUpdate(r *review, req *v1.UpdateTopicRequest, moveKeys bool) error {
-	unprotects := req.DeletionProtection != nil && !req.GetDeletionProtection()
-	if req.KafkaPartitions == nil && req.Partitioner == nil && !unprotects {
+// confirmTopicUpdate reviews a change of the partitions or the partitioner.
+func confirmTopicUpdate(r *review, s *session.Session, req *v1.UpdateTopicRequest) error {
+	if req.KafkaPartitions == nil && req.Partitioner == nil {
 		return nil
 	}
 	previewed, err := r.previewTopic(req)
 	if err != nil {
 		return err
 	}
-	for _, risk := range previewed.GetRisks() {
-		if risk.GetKind() != v1.Risk_MOVES_COMPACTED_KEYS {
-			continue
+	// An older broker names this risk, but would not refuse the change.
+	if slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool { return r.GetKind() == v1.Risk_MOVES_KEYS }) {
+		if err := s.CheckConsent(r.cmd.Context()); err != nil {
+			return exit.Failed(r.cmd.Context(), s.Server, "update topic", err)
 		}
-		if !moveKeys {
-			return exit.Usage("%s, or pass --move-keys", risk.GetText())
-		}
-		risk.NeedsConsent = false
 	}
 	_, err = r.confirm(previewed)
 	return err
@@ -436,6 +435,7 @@ Turning compaction on, or a retention of 0, always needs confirmation or --yes.`
 		if err != nil {
 			return err
 		}
+		req.Previewed = review.previewed
 		resp, err := session.CallAdmin(cmd, "bind topic", api.UpdateTopic, req)
 		if err != nil {
 			return err
@@ -496,6 +496,7 @@ func newTopicDelete(std terminal.Streams) *cobra.Command {
 	var (
 		yes    bool
 		expect uint64
+		accept []string
 	)
 	cmd := &cobra.Command{
 		Use: "delete TOPIC", SuggestFor: []string{"delete", "rm", "remove", "drop"},
@@ -506,12 +507,16 @@ func newTopicDelete(std terminal.Streams) *cobra.Command {
 A tiered topic is first flushed for up to five seconds. Its final upload then
 saves what the bucket still lacks, for up to an hour. "malachi topic undelete"
 can restore it until shortly before delete_grace ends. The deletion of any other
-topic cannot be undone.`,
+topic cannot be undone.
+
+The deletion waits for committed transactions that still write to the topic. It
+is refused while an Iceberg table has not applied all of the topic's erasures.`,
 		Args: flags.OneArg("topic"),
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
-	now := cmd.Flags().Bool("now", false, "discard what is not uploaded, without a flush or a final upload")
+	now := cmd.Flags().Bool("now", false, "discard what is not uploaded or published, without a flush or a final upload")
+	flags.Accept(cmd, &accept, consent.UnreadErasures)
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := flags.MustConfirm(std, yes); err != nil {
@@ -534,11 +539,17 @@ topic cannot be undone.`,
 			}
 			// The UID protects a topic that was created with this name after the confirmation
 			// prompt.
-			req := &v1.DeleteTopicRequest{Name: name, ExpectMetaVersion: expect, Uid: found.GetTopic().GetUid()}
+			req := &v1.DeleteTopicRequest{
+				Name: name, ExpectMetaVersion: expect, Uid: found.GetTopic().GetUid(), Accept: accept,
+			}
 			if *now {
 				req.FlushTimeout = durationpb.New(0)
 			}
-			resp, err := session.Call(cmd.Context(), s, "delete topic", s.Admin().DeleteTopic, req)
+			var resp *v1.DeleteTopicResponse
+			err = flags.WithConsent(cmd.Context(), std, yes, &req.Accept, func() (err error) {
+				resp, err = session.Call(cmd.Context(), s, "delete topic", s.Admin().DeleteTopic, req)
+				return err
+			})
 			if err != nil {
 				return err
 			}

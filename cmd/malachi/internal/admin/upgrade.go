@@ -37,6 +37,7 @@ records for another day.`,
 		if _, err := review.confirm(previewed); err != nil {
 			return err
 		}
+		req.Previewed = review.previewed
 		resp, err := session.CallAdmin(cmd, "upgrade topic", api.UpdateTopic, req)
 		if err != nil {
 			return err

@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/shell"
 )
 
 // StopSignals returns the signals that stop a command.
@@ -38,15 +40,20 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 		err = session.ExplainIgnoredKey(cmd, err)
 		terminal.Say(root.ErrOrStderr(), "malachi: %s", terminal.Lines(exit.Message(err)))
 	}
-	if err == nil && cmd.Flags().Changed("ranges") && slices.ContainsFunc(args, isPartitionsFlag) {
-		terminal.Say(root.ErrOrStderr(), "malachi: --partitions is an alias of --ranges, and Kafka consumers "+
-			"cannot read such a topic: for them, run `malachi topic update TOPIC --kafka-partitions N`")
+	if refusal, words := flags.FindRefusal(err); refusal != nil {
+		terminal.Say(root.ErrOrStderr(), "malachi: to proceed, run: %s", addConsent(root.Name(), args, words))
 	}
 	return exit.Code(err)
 }
 
-func isPartitionsFlag(arg string) bool {
-	return arg == "--partitions" || strings.HasPrefix(arg, "--partitions=")
+// addConsent returns a command line that also accepts some risks.
+func addConsent(program string, args, words []string) string {
+	end := slices.Index(args, "--") // only arguments can follow it
+	if end < 0 {
+		end = len(args)
+	}
+	line := slices.Concat([]string{program}, args[:end], []string{"--accept", strings.Join(words, ",")}, args[end:])
+	return access.Redact(shell.Quote(line...))
 }
 
 // Prepare gives the root command of a program the connection flags, the help and the error messages
@@ -95,8 +102,10 @@ func kafkaFlagAdvice(cmd *cobra.Command, name string) string {
 		return "use --until"
 	case name == "to-offset", name == "shift-by":
 		return "use malachi group reset --to PARTITION@OFFSET, or --skip PARTITION"
-	case name == "partitions", name == "partition":
-		return "topics have ranges instead: see malachi range --help, or malachi topic update TOPIC --ranges N"
+	case name == "partitions" && cmd.Flags().Lookup("kafka-partitions") != nil:
+		return "use --kafka-partitions for a topic that Kafka consumers read, or --ranges for an elastic topic"
+	case name == "partitions" && cmd.Flags().Lookup("ranges") != nil:
+		return "use --ranges"
 	case name == "from-beginning":
 		return "use malachi consume --from earliest, which is the default"
 	case name == "replication-factor":

@@ -41,7 +41,22 @@ func (s *Session) checkLevel(ctx context.Context, request any) error {
 	case *v1.CreateTokenRequest:
 		topic = findTokenTopic(r)
 	}
-	return s.CheckLevel(ctx, topic)
+	if err := s.CheckLevel(ctx, topic); err != nil || !reliesOnConsent(request) {
+		return err
+	}
+	return s.CheckConsent(ctx)
+}
+
+// reliesOnConsent reports whether a request is safe only at a broker that checks what it would
+// lose.
+func reliesOnConsent(request any) bool {
+	switch r := request.(type) {
+	case interface{ GetAccept() []string }:
+		return len(r.GetAccept()) > 0
+	case *v1.PurgeTopicRequest: // an older broker leaves the records in other deleted topics
+		return true
+	}
+	return false
 }
 
 // findTokenTopic returns a topic that a token is to read or write, or "" if it has only patterns.

@@ -156,25 +156,25 @@ const (
 	Risk_MOVES_COMPACTED_KEYS Risk_Kind = 6
 	// The topic becomes elastic, which invalidates all Kafka offsets.
 	Risk_INVALIDATES_OFFSETS Risk_Kind = 7
-	// The topic keeps fewer records if its change is applied before an assumed change.
-	Risk_DEPENDS_ON_ORDER Risk_Kind = 8
 	// An upgrade changes what the topic accepts or sends, which can stop its running clients.
 	Risk_AFFECTS_CLIENTS Risk_Kind = 9
+	// A deletion removes erase markers that an Iceberg table has not applied.
+	Risk_DROPS_ERASURES Risk_Kind = 10
 )
 
 // Enum value maps for Risk_Kind.
 var (
 	Risk_Kind_name = map[int32]string{
-		0: "KIND_UNSPECIFIED",
-		1: "KEEPS_LESS",
-		2: "KEEPS_NOTHING",
-		3: "STARTS_COMPACTION",
-		4: "EXPIRES_LAST_RECORDS",
-		5: "MOVES_KEYS",
-		6: "MOVES_COMPACTED_KEYS",
-		7: "INVALIDATES_OFFSETS",
-		8: "DEPENDS_ON_ORDER",
-		9: "AFFECTS_CLIENTS",
+		0:  "KIND_UNSPECIFIED",
+		1:  "KEEPS_LESS",
+		2:  "KEEPS_NOTHING",
+		3:  "STARTS_COMPACTION",
+		4:  "EXPIRES_LAST_RECORDS",
+		5:  "MOVES_KEYS",
+		6:  "MOVES_COMPACTED_KEYS",
+		7:  "INVALIDATES_OFFSETS",
+		9:  "AFFECTS_CLIENTS",
+		10: "DROPS_ERASURES",
 	}
 	Risk_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":     0,
@@ -185,8 +185,8 @@ var (
 		"MOVES_KEYS":           5,
 		"MOVES_COMPACTED_KEYS": 6,
 		"INVALIDATES_OFFSETS":  7,
-		"DEPENDS_ON_ORDER":     8,
 		"AFFECTS_CLIENTS":      9,
+		"DROPS_ERASURES":       10,
 	}
 )
 
@@ -2396,10 +2396,19 @@ type UpdateTopicRequest struct {
 	MinRanges *int32 `protobuf:"varint,23,opt,name=min_ranges,json=minRanges,proto3,oneof" json:"min_ranges,omitempty"`
 	// Accepts overrides that make a protected topic keep less, and holds the deletion for a day, as
 	// for a policy. Otherwise they are refused. There is no hold if the request also has
-	// `confirm_deletion`, or removes the protection. It needs the grant `manage`.
+	// `confirm_deletion`. It needs the grant `manage`.
 	AllowHold bool `protobuf:"varint,24,opt,name=allow_hold,json=allowHold,proto3" json:"allow_hold,omitempty"`
 	// Ends the topic's `legacy_behaviors`.
-	Upgrade       bool `protobuf:"varint,25,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	Upgrade bool `protobuf:"varint,25,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	// The risks that the caller accepts. A topic with records needs `moved-keys` to get more
+	// partitions than one, or another partitioner.
+	Accept []string `protobuf:"bytes,26,rep,name=accept,proto3" json:"accept,omitempty"`
+	// The `digest` of the preview that the caller has seen. If it is set, the request fails with
+	// CONFLICT unless the topic keeps less in just the way that the preview showed.
+	Previewed string `protobuf:"bytes,27,opt,name=previewed,proto3" json:"previewed,omitempty"`
+	// The request is one of several that make the cluster match a declaration, as in Terraform.
+	// If the topic then keeps less, its deletion is held for a day, even without protection.
+	Declarative   bool `protobuf:"varint,28,opt,name=declarative,proto3" json:"declarative,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2532,6 +2541,27 @@ func (x *UpdateTopicRequest) GetUpgrade() bool {
 	return false
 }
 
+func (x *UpdateTopicRequest) GetAccept() []string {
+	if x != nil {
+		return x.Accept
+	}
+	return nil
+}
+
+func (x *UpdateTopicRequest) GetPreviewed() string {
+	if x != nil {
+		return x.Previewed
+	}
+	return ""
+}
+
+func (x *UpdateTopicRequest) GetDeclarative() bool {
+	if x != nil {
+		return x.Declarative
+	}
+	return false
+}
+
 type LabelSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2584,10 +2614,7 @@ type UpdateTopicResponse struct {
 	// Number of merges performed.
 	Merges int32 `protobuf:"varint,3,opt,name=merges,proto3" json:"merges,omitempty"`
 	// Names the topic if it now keeps less.
-	Reductions *Reductions `protobuf:"bytes,20,opt,name=reductions,proto3" json:"reductions,omitempty"`
-	// Set if the change can put a key into another Kafka partition than its earlier records, or
-	// restricts conditional appends. Show it to the user.
-	OrderWarning  string `protobuf:"bytes,21,opt,name=order_warning,json=orderWarning,proto3" json:"order_warning,omitempty"`
+	Reductions    *Reductions `protobuf:"bytes,20,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2650,20 +2677,15 @@ func (x *UpdateTopicResponse) GetReductions() *Reductions {
 	return nil
 }
 
-func (x *UpdateTopicResponse) GetOrderWarning() string {
-	if x != nil {
-		return x.OrderWarning
-	}
-	return ""
-}
-
 type PreviewTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The request to preview.
 	Update *UpdateTopicRequest `protobuf:"bytes,1,opt,name=update,proto3" json:"update,omitempty"`
 	// Up to two changes of policies that are made together with it, in an unknown order. Only their
 	// `name`, `settings` and `unset` are used.
-	Assume        []*PreviewPolicyRequest `protobuf:"bytes,2,rep,name=assume,proto3" json:"assume,omitempty"`
+	Assume []*PreviewPolicyRequest `protobuf:"bytes,2,rep,name=assume,proto3" json:"assume,omitempty"`
+	// Preview the deletion of the topic instead. Only the `name` and the `uid` of `update` are used.
+	Deletion      bool `protobuf:"varint,3,opt,name=deletion,proto3" json:"deletion,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2712,6 +2734,13 @@ func (x *PreviewTopicRequest) GetAssume() []*PreviewPolicyRequest {
 	return nil
 }
 
+func (x *PreviewTopicRequest) GetDeletion() bool {
+	if x != nil {
+		return x.Deletion
+	}
+	return false
+}
+
 type PreviewTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// How the change can lose or reorder records.
@@ -2719,7 +2748,9 @@ type PreviewTopicResponse struct {
 	// Names the topic if it would keep less.
 	Reductions *Reductions `protobuf:"bytes,2,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	// The warnings that the topic would have after the change.
-	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Identifies the reductions. Pass it as `previewed` with the change.
+	Digest        string `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2775,6 +2806,13 @@ func (x *PreviewTopicResponse) GetWarnings() []string {
 	return nil
 }
 
+func (x *PreviewTopicResponse) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
 // One way in which a change can lose or reorder records. Show it even if its kind is unknown.
 type Risk struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2783,7 +2821,9 @@ type Risk struct {
 	// The risk as text for people.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	// A tool should not proceed without explicit consent, even if it runs unattended.
-	NeedsConsent  bool `protobuf:"varint,3,opt,name=needs_consent,json=needsConsent,proto3" json:"needs_consent,omitempty"`
+	NeedsConsent bool `protobuf:"varint,3,opt,name=needs_consent,json=needsConsent,proto3" json:"needs_consent,omitempty"`
+	// If it is set, the broker refuses the change unless the request's `accept` has this word.
+	Accept        string `protobuf:"bytes,4,opt,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2839,6 +2879,13 @@ func (x *Risk) GetNeedsConsent() bool {
 	return false
 }
 
+func (x *Risk) GetAccept() string {
+	if x != nil {
+		return x.Accept
+	}
+	return ""
+}
+
 type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2848,7 +2895,10 @@ type DeleteTopicRequest struct {
 	Uid string `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
 	// The longest wait for the flush; 0 skips it, and the drain too. The default and the maximum are five
 	// seconds, or half of the call's remaining time if that is less.
-	FlushTimeout  *durationpb.Duration `protobuf:"bytes,14,opt,name=flush_timeout,json=flushTimeout,proto3" json:"flush_timeout,omitempty"`
+	FlushTimeout *durationpb.Duration `protobuf:"bytes,14,opt,name=flush_timeout,json=flushTimeout,proto3" json:"flush_timeout,omitempty"`
+	// The risks that the caller accepts. The deletion needs `unread-erasures` while an Iceberg table
+	// has not applied all of the topic's erasures.
+	Accept        []string `protobuf:"bytes,15,rep,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2907,6 +2957,13 @@ func (x *DeleteTopicRequest) GetUid() string {
 func (x *DeleteTopicRequest) GetFlushTimeout() *durationpb.Duration {
 	if x != nil {
 		return x.FlushTimeout
+	}
+	return nil
+}
+
+func (x *DeleteTopicRequest) GetAccept() []string {
+	if x != nil {
+		return x.Accept
 	}
 	return nil
 }
@@ -3332,7 +3389,10 @@ type PurgeTopicRequest struct {
 	// The name that the topic had.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The UID that the topic had, from ListDeletedTopics. It is required.
-	Uid           string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// The UIDs of the other deleted topics that have the same records because of an undelete. They
+	// are purged too, and the purge is refused unless all of them are named.
+	OtherUids     []string `protobuf:"bytes,3,rep,name=other_uids,json=otherUids,proto3" json:"other_uids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3381,17 +3441,21 @@ func (x *PurgeTopicRequest) GetUid() string {
 	return ""
 }
 
+func (x *PurgeTopicRequest) GetOtherUids() []string {
+	if x != nil {
+		return x.OtherUids
+	}
+	return nil
+}
+
 type PurgeTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of objects that this call has deleted.
 	Objects uint64 `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
 	// Total size of those objects.
-	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Other deleted topics that have the same records because of an undelete, and whose grace periods
-	// have not ended. Only their names, UIDs and deletion times are set.
-	RemainingCopies []*DeletedTopic `protobuf:"bytes,3,rep,name=remaining_copies,json=remainingCopies,proto3" json:"remaining_copies,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PurgeTopicResponse) Reset() {
@@ -3436,13 +3500,6 @@ func (x *PurgeTopicResponse) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
-}
-
-func (x *PurgeTopicResponse) GetRemainingCopies() []*DeletedTopic {
-	if x != nil {
-		return x.RemainingCopies
-	}
-	return nil
 }
 
 type RollTopicRequest struct {
@@ -6171,7 +6228,9 @@ type CreatePolicyRequest struct {
 	ConfirmDeletion bool `protobuf:"varint,4,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// Names of settings to inherit. It matters only for the retention of a policy with compaction,
 	// which is otherwise off.
-	Unset         []string `protobuf:"bytes,5,rep,name=unset,proto3" json:"unset,omitempty"`
+	Unset []string `protobuf:"bytes,5,rep,name=unset,proto3" json:"unset,omitempty"`
+	// As in UpdatePolicyRequest.
+	Previewed     string `protobuf:"bytes,6,opt,name=previewed,proto3" json:"previewed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6239,6 +6298,13 @@ func (x *CreatePolicyRequest) GetUnset() []string {
 		return x.Unset
 	}
 	return nil
+}
+
+func (x *CreatePolicyRequest) GetPreviewed() string {
+	if x != nil {
+		return x.Previewed
+	}
+	return ""
 }
 
 type CreatePolicyResponse struct {
@@ -6398,8 +6464,12 @@ type UpdatePolicyRequest struct {
 	// settings that the request names.
 	ConfirmDeletion bool `protobuf:"varint,5,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// The request makes the policy match a declaration, as in Terraform. A setting in `unset` then
-	// counts as never named, so a policy with compaction does not inherit that retention.
-	Declarative   bool `protobuf:"varint,6,opt,name=declarative,proto3" json:"declarative,omitempty"`
+	// counts as never named, so a policy with compaction does not inherit that retention. If topics
+	// keep less, their deletion is held for a day, even without protection.
+	Declarative bool `protobuf:"varint,6,opt,name=declarative,proto3" json:"declarative,omitempty"`
+	// The `digest` of the preview that the caller has seen. If it is set, the request fails with
+	// CONFLICT unless the same topics keep less, in the way that the preview showed.
+	Previewed     string `protobuf:"bytes,7,opt,name=previewed,proto3" json:"previewed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6474,6 +6544,13 @@ func (x *UpdatePolicyRequest) GetDeclarative() bool {
 		return x.Declarative
 	}
 	return false
+}
+
+func (x *UpdatePolicyRequest) GetPreviewed() string {
+	if x != nil {
+		return x.Previewed
+	}
+	return ""
 }
 
 type UpdatePolicyResponse struct {
@@ -6772,8 +6849,10 @@ type PreviewPolicyResponse struct {
 	// Always unset: a change that turns compaction on also turns off the retention that it does not
 	// name.
 	SuggestedSettings *PolicySettings `protobuf:"bytes,7,opt,name=suggested_settings,json=suggestedSettings,proto3" json:"suggested_settings,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Identifies the reductions. Pass it as `previewed` with the change.
+	Digest        string `protobuf:"bytes,8,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreviewPolicyResponse) Reset() {
@@ -6853,6 +6932,13 @@ func (x *PreviewPolicyResponse) GetSuggestedSettings() *PolicySettings {
 		return x.SuggestedSettings
 	}
 	return nil
+}
+
+func (x *PreviewPolicyResponse) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
 }
 
 // The topics that keep less after a change.
@@ -7947,7 +8033,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xd4\x05\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xac\x06\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -7964,7 +8050,10 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"min_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x12\x1d\n" +
 	"\n" +
 	"allow_hold\x18\x18 \x01(\bR\tallowHold\x12\x18\n" +
-	"\aupgrade\x18\x19 \x01(\bR\aupgrade\x1a<\n" +
+	"\aupgrade\x18\x19 \x01(\bR\aupgrade\x12\x16\n" +
+	"\x06accept\x18\x1a \x03(\tR\x06accept\x12\x1c\n" +
+	"\tpreviewed\x18\x1b \x01(\tR\tpreviewed\x12 \n" +
+	"\vdeclarative\x18\x1c \x01(\bR\vdeclarative\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -7978,28 +8067,30 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06labels\x18\x01 \x03(\v2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcb\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbb\x01\n" +
 	"\x13UpdateTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12\x16\n" +
 	"\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n" +
 	"\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n" +
 	"\n" +
 	"reductions\x18\x14 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
-	"reductions\x12#\n" +
-	"\rorder_warning\x18\x15 \x01(\tR\forderWarning\"\x87\x01\n" +
+	"reductionsJ\x04\b\x15\x10\x16R\rorder_warning\"\xa3\x01\n" +
 	"\x13PreviewTopicRequest\x126\n" +
 	"\x06update\x18\x01 \x01(\v2\x1e.malachi.v1.UpdateTopicRequestR\x06update\x128\n" +
-	"\x06assume\x18\x02 \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\x92\x01\n" +
+	"\x06assume\x18\x02 \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12\x1a\n" +
+	"\bdeletion\x18\x03 \x01(\bR\bdeletion\"\xaa\x01\n" +
 	"\x14PreviewTopicResponse\x12&\n" +
 	"\x05risks\x18\x01 \x03(\v2\x10.malachi.v1.RiskR\x05risks\x126\n" +
 	"\n" +
 	"reductions\x18\x02 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
 	"reductions\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xcb\x02\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12\x16\n" +
+	"\x06digest\x18\x04 \x01(\tR\x06digest\"\xf9\x02\n" +
 	"\x04Risk\x12)\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12#\n" +
-	"\rneeds_consent\x18\x03 \x01(\bR\fneedsConsent\"\xde\x01\n" +
+	"\rneeds_consent\x18\x03 \x01(\bR\fneedsConsent\x12\x16\n" +
+	"\x06accept\x18\x04 \x01(\tR\x06accept\"\xf4\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -8010,14 +8101,16 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"MOVES_KEYS\x10\x05\x12\x18\n" +
 	"\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n" +
-	"\x13INVALIDATES_OFFSETS\x10\a\x12\x14\n" +
-	"\x10DEPENDS_ON_ORDER\x10\b\x12\x13\n" +
-	"\x0fAFFECTS_CLIENTS\x10\t\"\xaa\x01\n" +
+	"\x13INVALIDATES_OFFSETS\x10\a\x12\x13\n" +
+	"\x0fAFFECTS_CLIENTS\x10\t\x12\x12\n" +
+	"\x0eDROPS_ERASURES\x10\n" +
+	"\"\x04\b\b\x10\b*\x10DEPENDS_ON_ORDER\"\xc2\x01\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
 	"\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n" +
-	"\rflush_timeout\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fflushTimeout\"\xdc\x01\n" +
+	"\rflush_timeout\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fflushTimeout\x12\x16\n" +
+	"\x06accept\x18\x0f \x03(\tR\x06accept\"\xdc\x01\n" +
 	"\x13DeleteTopicResponse\x12\x18\n" +
 	"\aflushed\x18\v \x01(\bR\aflushed\x12\x1f\n" +
 	"\vnot_flushed\x18\f \x01(\tR\n" +
@@ -8047,14 +8140,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x15UndeleteTopicResponse\x121\n" +
 	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n" +
 	"\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n" +
-	"\x12oldest_upload_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"9\n" +
+	"\x12oldest_upload_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"X\n" +
 	"\x11PurgeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03uid\x18\x02 \x01(\tR\x03uid\"\x89\x01\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n" +
+	"\n" +
+	"other_uids\x18\x03 \x03(\tR\totherUids\"\\\n" +
 	"\x12PurgeTopicResponse\x12\x18\n" +
 	"\aobjects\x18\x01 \x01(\x04R\aobjects\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12C\n" +
-	"\x10remaining_copies\x18\x03 \x03(\v2\x18.malachi.v1.DeletedTopicR\x0fremainingCopies\"(\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytesJ\x04\b\x03\x10\x04R\x10remaining_copies\"(\n" +
 	"\x10RollTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
 	"\x11RollTopicResponse\x12\x1a\n" +
@@ -8342,13 +8436,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"n\n" +
 	"\x14ListPoliciesResponse\x12.\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x12.malachi.v1.PolicyR\bpolicies\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb8\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd6\x01\n" +
 	"\x13CreatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
 	"\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n" +
 	"\x10confirm_deletion\x18\x04 \x01(\bR\x0fconfirmDeletion\x12\x14\n" +
-	"\x05unset\x18\x05 \x03(\tR\x05unset\"z\n" +
+	"\x05unset\x18\x05 \x03(\tR\x05unset\x12\x1c\n" +
+	"\tpreviewed\x18\x06 \x01(\tR\tpreviewed\"z\n" +
 	"\x14CreatePolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
 	"\n" +
@@ -8357,14 +8452,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x15DescribePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"D\n" +
 	"\x16DescribePolicyResponse\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\xeb\x01\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\x89\x02\n" +
 	"\x13UpdatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
 	"\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n" +
 	"\x10confirm_deletion\x18\x05 \x01(\bR\x0fconfirmDeletion\x12 \n" +
-	"\vdeclarative\x18\x06 \x01(\bR\vdeclarative\"z\n" +
+	"\vdeclarative\x18\x06 \x01(\bR\vdeclarative\x12\x1c\n" +
+	"\tpreviewed\x18\a \x01(\tR\tpreviewed\"z\n" +
 	"\x14UpdatePolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
 	"\n" +
@@ -8386,7 +8482,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x0fonly_reductions\x18\b \x01(\bR\x0eonlyReductions\x128\n" +
 	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12 \n" +
 	"\vdeclarative\x18\n" +
-	" \x01(\bR\vdeclarative\"\xdf\x02\n" +
+	" \x01(\bR\vdeclarative\"\xf7\x02\n" +
 	"\x15PreviewPolicyResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
@@ -8396,7 +8492,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\x04 \x03(\tR\bwarnings\x12&\n" +
 	"\x05risks\x18\x05 \x03(\v2\x10.malachi.v1.RiskR\x05risks\x12%\n" +
 	"\x0erisks_assessed\x18\x06 \x01(\bR\rrisksAssessed\x12I\n" +
-	"\x12suggested_settings\x18\a \x01(\v2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings\"\x90\x01\n" +
+	"\x12suggested_settings\x18\a \x01(\v2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings\x12\x16\n" +
+	"\x06digest\x18\b \x01(\tR\x06digest\"\x90\x01\n" +
 	"\n" +
 	"Reductions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n" +
@@ -8742,179 +8839,178 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	109, // 53: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
 	115, // 54: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
 	109, // 55: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	41,  // 56: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
-	109, // 57: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	105, // 58: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	89,  // 59: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	111, // 60: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	52,  // 61: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	3,   // 62: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	109, // 63: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	109, // 64: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	116, // 65: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	111, // 66: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	63,  // 67: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	64,  // 68: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	62,  // 69: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	117, // 70: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	59,  // 71: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	55,  // 72: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	109, // 73: malachi.v1.GetClusterStatusResponse.level_rises_at:type_name -> google.protobuf.Timestamp
-	109, // 74: malachi.v1.GetClusterStatusResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
-	4,   // 75: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	5,   // 76: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	58,  // 77: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	56,  // 78: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	57,  // 79: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	57,  // 80: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	58,  // 81: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	22,  // 82: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
-	112, // 83: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
-	61,  // 84: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	60,  // 85: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	60,  // 86: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	61,  // 87: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	114, // 88: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	106, // 89: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	107, // 90: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	111, // 91: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	65,  // 92: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	114, // 93: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	69,  // 94: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	70,  // 95: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	114, // 96: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	69,  // 97: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	70,  // 98: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	70,  // 99: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	71,  // 100: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	69,  // 101: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
-	69,  // 102: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	69,  // 103: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	114, // 104: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	68,  // 105: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	68,  // 106: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	108, // 107: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	111, // 108: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	72,  // 109: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	68,  // 110: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	72,  // 111: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	85,  // 112: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	72,  // 113: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	68,  // 114: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	72,  // 115: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	85,  // 116: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	68,  // 117: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	111, // 118: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	83,  // 119: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	87,  // 120: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	85,  // 121: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	36,  // 122: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	68,  // 123: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	86,  // 124: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	109, // 125: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	89,  // 126: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	89,  // 127: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	89,  // 128: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	88,  // 129: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	63,  // 130: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	52,  // 131: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	96,  // 132: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	114, // 133: malachi.v1.RaiseLevelRequest.postpone:type_name -> google.protobuf.Duration
-	109, // 134: malachi.v1.RaiseLevelResponse.level_rises_at:type_name -> google.protobuf.Timestamp
-	109, // 135: malachi.v1.RaiseLevelResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
-	9,   // 136: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	11,  // 137: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	13,  // 138: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	18,  // 139: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	23,  // 140: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	118, // 141: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	31,  // 142: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	34,  // 143: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	37,  // 144: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	39,  // 145: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	42,  // 146: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	44,  // 147: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	46,  // 148: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	48,  // 149: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	50,  // 150: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	66,  // 151: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	53,  // 152: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	73,  // 153: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	75,  // 154: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	77,  // 155: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	79,  // 156: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	81,  // 157: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	83,  // 158: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	90,  // 159: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	92,  // 160: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	94,  // 161: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	27,  // 162: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	29,  // 163: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	97,  // 164: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	119, // 165: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	120, // 166: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	121, // 167: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	122, // 168: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	123, // 169: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	124, // 170: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	125, // 171: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	126, // 172: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	127, // 173: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	128, // 174: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	129, // 175: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	130, // 176: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	131, // 177: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	132, // 178: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	133, // 179: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	10,  // 180: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	12,  // 181: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	14,  // 182: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	19,  // 183: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	24,  // 184: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	134, // 185: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	33,  // 186: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	35,  // 187: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	38,  // 188: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	40,  // 189: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	43,  // 190: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	45,  // 191: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	47,  // 192: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	49,  // 193: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	51,  // 194: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	67,  // 195: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	54,  // 196: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	74,  // 197: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	76,  // 198: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	78,  // 199: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	80,  // 200: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	82,  // 201: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	84,  // 202: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	91,  // 203: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	93,  // 204: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	95,  // 205: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	28,  // 206: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	30,  // 207: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	98,  // 208: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	135, // 209: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	136, // 210: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	137, // 211: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	138, // 212: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	139, // 213: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	140, // 214: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	141, // 215: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	142, // 216: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	143, // 217: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	144, // 218: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	145, // 219: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	146, // 220: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	147, // 221: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	148, // 222: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	149, // 223: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	180, // [180:224] is the sub-list for method output_type
-	136, // [136:180] is the sub-list for method input_type
-	136, // [136:136] is the sub-list for extension type_name
-	136, // [136:136] is the sub-list for extension extendee
-	0,   // [0:136] is the sub-list for field type_name
+	109, // 56: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	105, // 57: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	89,  // 58: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	111, // 59: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	52,  // 60: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	3,   // 61: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	109, // 62: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	109, // 63: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	116, // 64: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	111, // 65: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	63,  // 66: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	64,  // 67: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	62,  // 68: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	117, // 69: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	59,  // 70: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	55,  // 71: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	109, // 72: malachi.v1.GetClusterStatusResponse.level_rises_at:type_name -> google.protobuf.Timestamp
+	109, // 73: malachi.v1.GetClusterStatusResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
+	4,   // 74: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	5,   // 75: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	58,  // 76: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	56,  // 77: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	57,  // 78: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	57,  // 79: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	58,  // 80: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	22,  // 81: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
+	112, // 82: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
+	61,  // 83: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	60,  // 84: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	60,  // 85: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	61,  // 86: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	114, // 87: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	106, // 88: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	107, // 89: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	111, // 90: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	65,  // 91: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	114, // 92: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	69,  // 93: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 94: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	114, // 95: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	69,  // 96: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 97: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	70,  // 98: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	71,  // 99: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	69,  // 100: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
+	69,  // 101: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	69,  // 102: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	114, // 103: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	68,  // 104: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	68,  // 105: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	108, // 106: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	111, // 107: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	72,  // 108: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	68,  // 109: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 110: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 111: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	72,  // 112: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	68,  // 113: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 114: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 115: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	68,  // 116: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	111, // 117: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	83,  // 118: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	87,  // 119: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	85,  // 120: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	36,  // 121: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	68,  // 122: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	86,  // 123: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	109, // 124: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	89,  // 125: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	89,  // 126: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	89,  // 127: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	88,  // 128: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	63,  // 129: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	52,  // 130: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	96,  // 131: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	114, // 132: malachi.v1.RaiseLevelRequest.postpone:type_name -> google.protobuf.Duration
+	109, // 133: malachi.v1.RaiseLevelResponse.level_rises_at:type_name -> google.protobuf.Timestamp
+	109, // 134: malachi.v1.RaiseLevelResponse.level_postponed_until:type_name -> google.protobuf.Timestamp
+	9,   // 135: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	11,  // 136: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	13,  // 137: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	18,  // 138: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	23,  // 139: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	118, // 140: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	31,  // 141: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	34,  // 142: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	37,  // 143: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	39,  // 144: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	42,  // 145: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	44,  // 146: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	46,  // 147: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	48,  // 148: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	50,  // 149: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	66,  // 150: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	53,  // 151: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	73,  // 152: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	75,  // 153: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	77,  // 154: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	79,  // 155: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	81,  // 156: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	83,  // 157: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	90,  // 158: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	92,  // 159: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	94,  // 160: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	27,  // 161: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	29,  // 162: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	97,  // 163: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	119, // 164: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	120, // 165: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	121, // 166: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	122, // 167: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	123, // 168: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	124, // 169: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	125, // 170: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	126, // 171: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	127, // 172: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	128, // 173: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	129, // 174: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	130, // 175: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	131, // 176: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	132, // 177: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	133, // 178: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	10,  // 179: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	12,  // 180: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	14,  // 181: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	19,  // 182: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	24,  // 183: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	134, // 184: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	33,  // 185: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	35,  // 186: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	38,  // 187: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	40,  // 188: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	43,  // 189: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	45,  // 190: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	47,  // 191: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	49,  // 192: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	51,  // 193: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	67,  // 194: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	54,  // 195: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	74,  // 196: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	76,  // 197: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	78,  // 198: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	80,  // 199: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	82,  // 200: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	84,  // 201: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	91,  // 202: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	93,  // 203: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	95,  // 204: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	28,  // 205: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	30,  // 206: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	98,  // 207: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	135, // 208: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	136, // 209: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	137, // 210: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	138, // 211: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	139, // 212: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	140, // 213: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	141, // 214: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	142, // 215: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	143, // 216: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	144, // 217: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	145, // 218: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	146, // 219: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	147, // 220: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	148, // 221: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	149, // 222: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	179, // [179:223] is the sub-list for method output_type
+	135, // [135:179] is the sub-list for method input_type
+	135, // [135:135] is the sub-list for extension type_name
+	135, // [135:135] is the sub-list for extension extendee
+	0,   // [0:135] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

@@ -123,6 +123,9 @@ const (
 	// The resource was changed concurrently, or its state does not allow the operation. Read it again
 	// before you retry.
 	Reason_CONFLICT Reason = 22
+	// The call would lose or reorder records, so it had no effect. The message says how. To proceed,
+	// add the comma-separated words of the metadata entry `accept` to the request's `accept`.
+	Reason_CONSENT_REQUIRED Reason = 30
 	// The segment does not exist. Retention may have deleted it.
 	Reason_SEGMENT_NOT_FOUND Reason = 23
 	// The topic has no such range.
@@ -233,6 +236,7 @@ var (
 		20:  "TOPIC_NOT_FOUND",
 		21:  "TOPIC_EXISTS",
 		22:  "CONFLICT",
+		30:  "CONSENT_REQUIRED",
 		23:  "SEGMENT_NOT_FOUND",
 		24:  "RANGE_NOT_FOUND",
 		25:  "BROKER_NOT_FOUND",
@@ -289,6 +293,7 @@ var (
 		"TOPIC_NOT_FOUND":     20,
 		"TOPIC_EXISTS":        21,
 		"CONFLICT":            22,
+		"CONSENT_REQUIRED":    30,
 		"SEGMENT_NOT_FOUND":   23,
 		"RANGE_NOT_FOUND":     24,
 		"BROKER_NOT_FOUND":    25,
@@ -1358,7 +1363,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\x9f\b\n" +
+	"\x03RAW\x10\x04*\xb5\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -1375,7 +1380,8 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x12\x13\n" +
 	"\x0fTOPIC_NOT_FOUND\x10\x14\x12\x10\n" +
 	"\fTOPIC_EXISTS\x10\x15\x12\f\n" +
-	"\bCONFLICT\x10\x16\x12\x15\n" +
+	"\bCONFLICT\x10\x16\x12\x14\n" +
+	"\x10CONSENT_REQUIRED\x10\x1e\x12\x15\n" +
 	"\x11SEGMENT_NOT_FOUND\x10\x17\x12\x13\n" +
 	"\x0fRANGE_NOT_FOUND\x10\x18\x12\x14\n" +
 	"\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n" +

@@ -2362,7 +2362,9 @@ func (x *DeleteGroupRequest) GetForce() bool {
 type DeleteGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The shell command that creates the group again at its last position, if it had one.
-	UndoCommand   string `protobuf:"bytes,11,opt,name=undo_command,json=undoCommand,proto3" json:"undo_command,omitempty"`
+	UndoCommand string `protobuf:"bytes,11,opt,name=undo_command,json=undoCommand,proto3" json:"undo_command,omitempty"`
+	// That position, as the `cursor` of a ResetGroupRequest.
+	Cursor        string `protobuf:"bytes,12,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2400,6 +2402,13 @@ func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
 func (x *DeleteGroupResponse) GetUndoCommand() string {
 	if x != nil {
 		return x.UndoCommand
+	}
+	return ""
+}
+
+func (x *DeleteGroupResponse) GetCursor() string {
+	if x != nil {
+		return x.Cursor
 	}
 	return ""
 }
@@ -2623,9 +2632,10 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\"8\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"P\n" +
 	"\x13DeleteGroupResponse\x12!\n" +
-	"\fundo_command\x18\v \x01(\tR\vundoCommand2\xbc\x06\n" +
+	"\fundo_command\x18\v \x01(\tR\vundoCommand\x12\x16\n" +
+	"\x06cursor\x18\f \x01(\tR\x06cursor2\xbc\x06\n" +
 	"\fGroupService\x129\n" +
 	"\x04Poll\x12\x17.malachi.v1.PollRequest\x1a\x18.malachi.v1.PollResponse\x129\n" +
 	"\x04Join\x12\x17.malachi.v1.JoinRequest\x1a\x18.malachi.v1.JoinResponse\x12H\n" +

@@ -1612,7 +1612,7 @@ class MergeRangesResponse(Message[_MergeRangesResponseFields]):
 
         range: Range | None
 
-_UpdateTopicRequestFields: TypeAlias = Literal["name", "expect_meta_version", "labels", "deletion_protection", "policy", "ranges", "kafka_partitions", "overrides", "confirm_deletion", "partitioner", "uid", "min_ranges", "allow_hold", "upgrade"]
+_UpdateTopicRequestFields: TypeAlias = Literal["name", "expect_meta_version", "labels", "deletion_protection", "policy", "ranges", "kafka_partitions", "overrides", "confirm_deletion", "partitioner", "uid", "min_ranges", "allow_hold", "upgrade", "accept", "previewed", "declarative"]
 
 class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
     """
@@ -1700,7 +1700,7 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
         allow_hold:
             Accepts overrides that make a protected topic keep less, and holds the deletion for a day, as
             for a policy. Otherwise they are refused. There is no hold if the request also has
-            `confirm_deletion`, or removes the protection. It needs the grant `manage`.
+            `confirm_deletion`. It needs the grant `manage`.
 
             ```proto
             bool allow_hold = 24;
@@ -1711,9 +1711,30 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
             ```proto
             bool upgrade = 25;
             ```
+        accept:
+            The risks that the caller accepts. A topic with records needs `moved-keys` to get more
+            partitions than one, or another partitioner.
+
+            ```proto
+            repeated string accept = 26;
+            ```
+        previewed:
+            The `digest` of the preview that the caller has seen. If it is set, the request fails with
+            CONFLICT unless the topic keeps less in just the way that the preview showed.
+
+            ```proto
+            string previewed = 27;
+            ```
+        declarative:
+            The request is one of several that make the cluster match a declaration, as in Terraform.
+            If the topic then keeps less, its deletion is held for a day, even without protection.
+
+            ```proto
+            bool declarative = 28;
+            ```
     """
 
-    __slots__ = ("name", "expect_meta_version", "labels", "deletion_protection", "policy", "ranges", "kafka_partitions", "overrides", "confirm_deletion", "partitioner", "uid", "min_ranges", "allow_hold", "upgrade")
+    __slots__ = ("name", "expect_meta_version", "labels", "deletion_protection", "policy", "ranges", "kafka_partitions", "overrides", "confirm_deletion", "partitioner", "uid", "min_ranges", "allow_hold", "upgrade", "accept", "previewed", "declarative")
 
     if TYPE_CHECKING:
 
@@ -1734,6 +1755,9 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
             min_ranges: int | None = None,
             allow_hold: bool = False,
             upgrade: bool = False,
+            accept: list[str] | None = None,
+            previewed: str = "",
+            declarative: bool = False,
         ) -> None:
             pass
 
@@ -1751,6 +1775,9 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
         min_ranges: int
         allow_hold: bool
         upgrade: bool
+        accept: list[str]
+        previewed: str
+        declarative: bool
 
 _LabelSetFields: TypeAlias = Literal["labels"]
 
@@ -1780,7 +1807,7 @@ class LabelSet(Message[_LabelSetFields]):
 
         labels: dict[str, str]
 
-_UpdateTopicResponseFields: TypeAlias = Literal["topic", "splits", "merges", "reductions", "order_warning"]
+_UpdateTopicResponseFields: TypeAlias = Literal["topic", "splits", "merges", "reductions"]
 
 class UpdateTopicResponse(Message[_UpdateTopicResponseFields]):
     """
@@ -1811,16 +1838,9 @@ class UpdateTopicResponse(Message[_UpdateTopicResponseFields]):
             ```proto
             optional malachi.v1.Reductions reductions = 20;
             ```
-        order_warning:
-            Set if the change can put a key into another Kafka partition than its earlier records, or
-            restricts conditional appends. Show it to the user.
-
-            ```proto
-            string order_warning = 21;
-            ```
     """
 
-    __slots__ = ("topic", "splits", "merges", "reductions", "order_warning")
+    __slots__ = ("topic", "splits", "merges", "reductions")
 
     if TYPE_CHECKING:
 
@@ -1831,7 +1851,6 @@ class UpdateTopicResponse(Message[_UpdateTopicResponseFields]):
             splits: int = 0,
             merges: int = 0,
             reductions: Reductions | None = None,
-            order_warning: str = "",
         ) -> None:
             pass
 
@@ -1839,9 +1858,8 @@ class UpdateTopicResponse(Message[_UpdateTopicResponseFields]):
         splits: int
         merges: int
         reductions: Reductions | None
-        order_warning: str
 
-_PreviewTopicRequestFields: TypeAlias = Literal["update", "assume"]
+_PreviewTopicRequestFields: TypeAlias = Literal["update", "assume", "deletion"]
 
 class PreviewTopicRequest(Message[_PreviewTopicRequestFields]):
     """
@@ -1863,9 +1881,15 @@ class PreviewTopicRequest(Message[_PreviewTopicRequestFields]):
             ```proto
             repeated malachi.v1.PreviewPolicyRequest assume = 2;
             ```
+        deletion:
+            Preview the deletion of the topic instead. Only the `name` and the `uid` of `update` are used.
+
+            ```proto
+            bool deletion = 3;
+            ```
     """
 
-    __slots__ = ("update", "assume")
+    __slots__ = ("update", "assume", "deletion")
 
     if TYPE_CHECKING:
 
@@ -1874,13 +1898,15 @@ class PreviewTopicRequest(Message[_PreviewTopicRequestFields]):
             *,
             update: UpdateTopicRequest | None = None,
             assume: list[PreviewPolicyRequest] | None = None,
+            deletion: bool = False,
         ) -> None:
             pass
 
         update: UpdateTopicRequest | None
         assume: list[PreviewPolicyRequest]
+        deletion: bool
 
-_PreviewTopicResponseFields: TypeAlias = Literal["risks", "reductions", "warnings"]
+_PreviewTopicResponseFields: TypeAlias = Literal["risks", "reductions", "warnings", "digest"]
 
 class PreviewTopicResponse(Message[_PreviewTopicResponseFields]):
     """
@@ -1907,9 +1933,15 @@ class PreviewTopicResponse(Message[_PreviewTopicResponseFields]):
             ```proto
             repeated string warnings = 3;
             ```
+        digest:
+            Identifies the reductions. Pass it as `previewed` with the change.
+
+            ```proto
+            string digest = 4;
+            ```
     """
 
-    __slots__ = ("risks", "reductions", "warnings")
+    __slots__ = ("risks", "reductions", "warnings", "digest")
 
     if TYPE_CHECKING:
 
@@ -1919,14 +1951,16 @@ class PreviewTopicResponse(Message[_PreviewTopicResponseFields]):
             risks: list[Risk] | None = None,
             reductions: Reductions | None = None,
             warnings: list[str] | None = None,
+            digest: str = "",
         ) -> None:
             pass
 
         risks: list[Risk]
         reductions: Reductions | None
         warnings: list[str]
+        digest: str
 
-_RiskFields: TypeAlias = Literal["kind", "text", "needs_consent"]
+_RiskFields: TypeAlias = Literal["kind", "text", "needs_consent", "accept"]
 
 class Risk(Message[_RiskFields]):
     """
@@ -1955,9 +1989,15 @@ class Risk(Message[_RiskFields]):
             ```proto
             bool needs_consent = 3;
             ```
+        accept:
+            If it is set, the broker refuses the change unless the request's `accept` has this word.
+
+            ```proto
+            string accept = 4;
+            ```
     """
 
-    __slots__ = ("kind", "text", "needs_consent")
+    __slots__ = ("kind", "text", "needs_consent", "accept")
 
     if TYPE_CHECKING:
 
@@ -1967,12 +2007,14 @@ class Risk(Message[_RiskFields]):
             kind: Risk.Kind | None = None,
             text: str = "",
             needs_consent: bool = False,
+            accept: str = "",
         ) -> None:
             pass
 
         kind: Risk.Kind
         text: str
         needs_consent: bool
+        accept: str
 
     class Kind(Enum):
         """
@@ -2027,17 +2069,17 @@ class Risk(Message[_RiskFields]):
                 ```proto
                 INVALIDATES_OFFSETS = 7
                 ```
-            DEPENDS_ON_ORDER:
-                The topic keeps fewer records if its change is applied before an assumed change.
-
-                ```proto
-                DEPENDS_ON_ORDER = 8
-                ```
             AFFECTS_CLIENTS:
                 An upgrade changes what the topic accepts or sends, which can stop its running clients.
 
                 ```proto
                 AFFECTS_CLIENTS = 9
+                ```
+            DROPS_ERASURES:
+                A deletion removes erase markers that an Iceberg table has not applied.
+
+                ```proto
+                DROPS_ERASURES = 10
                 ```
         """
 
@@ -2049,10 +2091,10 @@ class Risk(Message[_RiskFields]):
         MOVES_KEYS = 5
         MOVES_COMPACTED_KEYS = 6
         INVALIDATES_OFFSETS = 7
-        DEPENDS_ON_ORDER = 8
         AFFECTS_CLIENTS = 9
+        DROPS_ERASURES = 10
 
-_DeleteTopicRequestFields: TypeAlias = Literal["name", "expect_meta_version", "uid", "flush_timeout"]
+_DeleteTopicRequestFields: TypeAlias = Literal["name", "expect_meta_version", "uid", "flush_timeout", "accept"]
 
 class DeleteTopicRequest(Message[_DeleteTopicRequestFields]):
     """
@@ -2084,9 +2126,16 @@ class DeleteTopicRequest(Message[_DeleteTopicRequestFields]):
             ```proto
             optional google.protobuf.Duration flush_timeout = 14;
             ```
+        accept:
+            The risks that the caller accepts. The deletion needs `unread-erasures` while an Iceberg table
+            has not applied all of the topic's erasures.
+
+            ```proto
+            repeated string accept = 15;
+            ```
     """
 
-    __slots__ = ("name", "expect_meta_version", "uid", "flush_timeout")
+    __slots__ = ("name", "expect_meta_version", "uid", "flush_timeout", "accept")
 
     if TYPE_CHECKING:
 
@@ -2097,6 +2146,7 @@ class DeleteTopicRequest(Message[_DeleteTopicRequestFields]):
             expect_meta_version: int = 0,
             uid: str = "",
             flush_timeout: Duration | None = None,
+            accept: list[str] | None = None,
         ) -> None:
             pass
 
@@ -2104,6 +2154,7 @@ class DeleteTopicRequest(Message[_DeleteTopicRequestFields]):
         expect_meta_version: int
         uid: str
         flush_timeout: Duration | None
+        accept: list[str]
 
 _DeleteTopicResponseFields: TypeAlias = Literal["flushed", "not_flushed", "undelete_deadline", "drain_deadline"]
 
@@ -2415,7 +2466,7 @@ class UndeleteTopicResponse(Message[_UndeleteTopicResponseFields]):
         kafka_offset_shift: int
         oldest_upload_time: Timestamp | None
 
-_PurgeTopicRequestFields: TypeAlias = Literal["name", "uid"]
+_PurgeTopicRequestFields: TypeAlias = Literal["name", "uid", "other_uids"]
 
 class PurgeTopicRequest(Message[_PurgeTopicRequestFields]):
     """
@@ -2436,9 +2487,16 @@ class PurgeTopicRequest(Message[_PurgeTopicRequestFields]):
             ```proto
             string uid = 2;
             ```
+        other_uids:
+            The UIDs of the other deleted topics that have the same records because of an undelete. They
+            are purged too, and the purge is refused unless all of them are named.
+
+            ```proto
+            repeated string other_uids = 3;
+            ```
     """
 
-    __slots__ = ("name", "uid")
+    __slots__ = ("name", "uid", "other_uids")
 
     if TYPE_CHECKING:
 
@@ -2447,13 +2505,15 @@ class PurgeTopicRequest(Message[_PurgeTopicRequestFields]):
             *,
             name: str = "",
             uid: str = "",
+            other_uids: list[str] | None = None,
         ) -> None:
             pass
 
         name: str
         uid: str
+        other_uids: list[str]
 
-_PurgeTopicResponseFields: TypeAlias = Literal["objects", "bytes", "remaining_copies"]
+_PurgeTopicResponseFields: TypeAlias = Literal["objects", "bytes"]
 
 class PurgeTopicResponse(Message[_PurgeTopicResponseFields]):
     """
@@ -2474,16 +2534,9 @@ class PurgeTopicResponse(Message[_PurgeTopicResponseFields]):
             ```proto
             uint64 bytes = 2;
             ```
-        remaining_copies:
-            Other deleted topics that have the same records because of an undelete, and whose grace periods
-            have not ended. Only their names, UIDs and deletion times are set.
-
-            ```proto
-            repeated malachi.v1.DeletedTopic remaining_copies = 3;
-            ```
     """
 
-    __slots__ = ("objects", "bytes", "remaining_copies")
+    __slots__ = ("objects", "bytes")
 
     if TYPE_CHECKING:
 
@@ -2492,13 +2545,11 @@ class PurgeTopicResponse(Message[_PurgeTopicResponseFields]):
             *,
             objects: int = 0,
             bytes: int = 0,
-            remaining_copies: list[DeletedTopic] | None = None,
         ) -> None:
             pass
 
         objects: int
         bytes: int
-        remaining_copies: list[DeletedTopic]
 
 _RollTopicRequestFields: TypeAlias = Literal["topic"]
 
@@ -4629,7 +4680,7 @@ class ListPoliciesResponse(Message[_ListPoliciesResponseFields]):
         policies: list[Policy]
         next_page_token: str
 
-_CreatePolicyRequestFields: TypeAlias = Literal["name", "settings", "nonce", "confirm_deletion", "unset"]
+_CreatePolicyRequestFields: TypeAlias = Literal["name", "settings", "nonce", "confirm_deletion", "unset", "previewed"]
 
 class CreatePolicyRequest(Message[_CreatePolicyRequestFields]):
     """
@@ -4668,9 +4719,15 @@ class CreatePolicyRequest(Message[_CreatePolicyRequestFields]):
             ```proto
             repeated string unset = 5;
             ```
+        previewed:
+            As in UpdatePolicyRequest.
+
+            ```proto
+            string previewed = 6;
+            ```
     """
 
-    __slots__ = ("name", "settings", "nonce", "confirm_deletion", "unset")
+    __slots__ = ("name", "settings", "nonce", "confirm_deletion", "unset", "previewed")
 
     if TYPE_CHECKING:
 
@@ -4682,6 +4739,7 @@ class CreatePolicyRequest(Message[_CreatePolicyRequestFields]):
             nonce: str = "",
             confirm_deletion: bool = False,
             unset: list[str] | None = None,
+            previewed: str = "",
         ) -> None:
             pass
 
@@ -4690,6 +4748,7 @@ class CreatePolicyRequest(Message[_CreatePolicyRequestFields]):
         nonce: str
         confirm_deletion: bool
         unset: list[str]
+        previewed: str
 
 _CreatePolicyResponseFields: TypeAlias = Literal["policy", "reductions"]
 
@@ -4785,7 +4844,7 @@ class DescribePolicyResponse(Message[_DescribePolicyResponseFields]):
 
         policy: Policy | None
 
-_UpdatePolicyRequestFields: TypeAlias = Literal["name", "expect_version", "settings", "unset", "confirm_deletion", "declarative"]
+_UpdatePolicyRequestFields: TypeAlias = Literal["name", "expect_version", "settings", "unset", "confirm_deletion", "declarative", "previewed"]
 
 class UpdatePolicyRequest(Message[_UpdatePolicyRequestFields]):
     """
@@ -4828,14 +4887,22 @@ class UpdatePolicyRequest(Message[_UpdatePolicyRequestFields]):
             ```
         declarative:
             The request makes the policy match a declaration, as in Terraform. A setting in `unset` then
-            counts as never named, so a policy with compaction does not inherit that retention.
+            counts as never named, so a policy with compaction does not inherit that retention. If topics
+            keep less, their deletion is held for a day, even without protection.
 
             ```proto
             bool declarative = 6;
             ```
+        previewed:
+            The `digest` of the preview that the caller has seen. If it is set, the request fails with
+            CONFLICT unless the same topics keep less, in the way that the preview showed.
+
+            ```proto
+            string previewed = 7;
+            ```
     """
 
-    __slots__ = ("name", "expect_version", "settings", "unset", "confirm_deletion", "declarative")
+    __slots__ = ("name", "expect_version", "settings", "unset", "confirm_deletion", "declarative", "previewed")
 
     if TYPE_CHECKING:
 
@@ -4848,6 +4915,7 @@ class UpdatePolicyRequest(Message[_UpdatePolicyRequestFields]):
             unset: list[str] | None = None,
             confirm_deletion: bool = False,
             declarative: bool = False,
+            previewed: str = "",
         ) -> None:
             pass
 
@@ -4857,6 +4925,7 @@ class UpdatePolicyRequest(Message[_UpdatePolicyRequestFields]):
         unset: list[str]
         confirm_deletion: bool
         declarative: bool
+        previewed: str
 
 _UpdatePolicyResponseFields: TypeAlias = Literal["policy", "reductions"]
 
@@ -5061,7 +5130,7 @@ class PreviewPolicyRequest(Message[_PreviewPolicyRequestFields]):
         assume: list[PreviewPolicyRequest]
         declarative: bool
 
-_PreviewPolicyResponseFields: TypeAlias = Literal["topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings"]
+_PreviewPolicyResponseFields: TypeAlias = Literal["topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings", "digest"]
 
 class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
     """
@@ -5113,9 +5182,15 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
             ```proto
             optional malachi.v1.PolicySettings suggested_settings = 7;
             ```
+        digest:
+            Identifies the reductions. Pass it as `previewed` with the change.
+
+            ```proto
+            string digest = 8;
+            ```
     """
 
-    __slots__ = ("topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings")
+    __slots__ = ("topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings", "digest")
 
     if TYPE_CHECKING:
 
@@ -5129,6 +5204,7 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
             risks: list[Risk] | None = None,
             risks_assessed: bool = False,
             suggested_settings: PolicySettings | None = None,
+            digest: str = "",
         ) -> None:
             pass
 
@@ -5139,6 +5215,7 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
         risks: list[Risk]
         risks_assessed: bool
         suggested_settings: PolicySettings | None
+        digest: str
 
 _ReductionsFields: TypeAlias = Literal["count", "held_count", "topics", "incomplete"]
 
@@ -5791,7 +5868,7 @@ class RaiseLevelResponse(Message[_RaiseLevelResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/admin.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto"\xf5\t\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12!\n\x0cmeta_version\x18\x04 \x01(\x04R\x0bmetaVersion\x125\n\x06labels\x18\x05 \x03(\x0b2\x1d.malachi.v1.Topic.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x06 \x01(\x08R\x12deletionProtection\x12%\n\x0einitial_ranges\x18\x07 \x01(\x05R\rinitialRanges\x12\x16\n\x06policy\x18\x08 \x01(\tR\x06policy\x12#\n\ractive_ranges\x18\t \x01(\x05R\x0cactiveRanges\x12,\n\x05stats\x18\n \x01(\x0b2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n\x10kafka_partitions\x18\x0b \x01(\x05R\x0fkafkaPartitions\x12>\n\toverrides\x18\x0c \x03(\x0b2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n\rhold_end_time\x18\x15 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x182 \x01(\x08R\x12heldUntilConfirmed\x12\x1a\n\x08warnings\x18\x16 \x03(\tR\x08warnings\x12 \n\x0bpartitioner\x18\x17 \x01(\tR\x0bpartitioner\x12$\n\rrepartitioned\x18\x18 \x01(\x08R\rrepartitioned\x127\n\x17partitioner_provisional\x18\x19 \x01(\x08R\x16partitionerProvisional\x12,\n\x12has_misplaced_keys\x18\x1a \x01(\x08R\x10hasMisplacedKeys\x12/\n\x13fitting_partitioner\x18\x1b \x01(\tR\x12fittingPartitioner\x12\x1c\n\tcompacted\x18( \x01(\x08R\tcompacted\x12/\n\x06mirror\x18) \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06mirror\x12\x1d\n\nmin_ranges\x18< \x01(\x05R\tminRanges\x12O\n\x15last_automatic_resize\x18= \x01(\x0b2\x1b.malachi.v1.AutomaticResizeR\x13lastAutomaticResize\x12E\n\x10legacy_behaviors\x18> \x03(\x0b2\x1a.malachi.v1.LegacyBehaviorR\x0flegacyBehaviors\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"`\n\x0eLegacyBehavior\x12\x18\n\x07setting\x18\x01 \x01(\tR\x07setting\x12\x18\n\x07current\x18\x02 \x01(\tR\x07current\x12\x1a\n\x08upgraded\x18\x03 \x01(\tR\x08upgraded"\xac\x02\n\x0fAutomaticResize\x12.\n\x04time\x18\x01 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x127\n\x05cause\x18\x02 \x01(\x0e2!.malachi.v1.AutomaticResize.CauseR\x05cause\x12#\n\rranges_before\x18\x03 \x01(\x05R\x0crangesBefore\x12!\n\x0cranges_after\x18\x04 \x01(\x05R\x0brangesAfter\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason"P\n\x05Cause\x12\x15\n\x11CAUSE_UNSPECIFIED\x10\x00\x12\t\n\x05BYTES\x10\x01\x12\x0b\n\x07RECORDS\x10\x02\x12\r\n\tCONSUMERS\x10\x03\x12\t\n\x05QUIET\x10\x04"\xd3\x04\n\x12CreateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n\x06labels\x18\x03 \x03(\x0b2*.malachi.v1.CreateTopicRequest.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x04 \x01(\x08R\x12deletionProtection\x12\x14\n\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n\x06policy\x18\x06 \x01(\tR\x06policy\x12"\n\rif_not_exists\x18\x07 \x01(\x08R\x0bifNotExists\x12)\n\x10kafka_partitions\x18\x08 \x01(\x05R\x0fkafkaPartitions\x12K\n\toverrides\x18\t \x03(\x0b2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x12 \n\x0bpartitioner\x18\n \x01(\tR\x0bpartitioner\x12(\n\x10min_kafka_offset\x18\x1a \x01(\x03R\x0eminKafkaOffset\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"X\n\x13CreateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x18\n\x07existed\x18\x02 \x01(\x08R\x07existed"X\n\x11ListTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b2\x11.malachi.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"v\n\x14DescribeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1d\n\nwith_kafka\x18\x03 \x01(\x08R\twithKafka"\xe6\x01\n\x15DescribeTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12)\n\x06ranges\x18\x02 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12,\n\x05kafka\x18\x0e \x01(\x0b2\x16.malachi.v1.KafkaTopicR\x05kafkaB\x08\n\x06_vnode"\x9a\x01\n\nKafkaTopic\x12:\n\npartitions\x18\x01 \x03(\x0b2\x1a.malachi.v1.KafkaPartitionR\npartitions\x124\n\x08settings\x18\x02 \x03(\x0b2\x18.malachi.v1.KafkaSettingR\x08settings\x12\x1a\n\x08replicas\x18\x03 \x01(\x05R\x08replicas"\xa5\x02\n\x0eKafkaPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12$\n\x0eleader_node_id\x18\x03 \x01(\x05R\x0cleaderNodeId\x12%\n\x0eleader_address\x18\x04 \x01(\tR\rleaderAddress\x12!\n\x0cstart_offset\x18\x05 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x06 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x12\x1b\n\trange_seq\x18\x07 \x01(\rR\x08rangeSeq\x12\x1d\n\nblocked_by\x18\x08 \x01(\tR\tblockedByB\r\n\x0b_end_offset"n\n\x0cKafkaSetting\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\x12\x1e\n\noverridden\x18\x03 \x01(\x08R\noverridden\x12\x14\n\x05inert\x18\x04 \x01(\x08R\x05inert"O\n\x14GetTopicStatsRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1f\n\x0bwith_ranges\x18\x02 \x01(\x08R\nwithRanges"x\n\x15GetTopicStatsResponse\x12.\n\x06topics\x18\x01 \x03(\x0b2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers"\x83\x03\n\nTopicStats\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\x07records\x18\x02 \x01(\x04H\x00R\x07records\x88\x01\x01\x12\x19\n\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x05 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x120\n\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01\x12.\n\x06ranges\x18\x07 \x03(\x0b2\x16.malachi.v1.RangeStatsR\x06ranges\x121\n\thot_range\x18\x08 \x01(\x0b2\x14.malachi.v1.HotRangeR\x08hotRangeB\n\n\x08_recordsB\x08\n\x06_bytesB\x14\n\x12_unindexed_offsets"o\n\nRangeStats\x12-\n\x05range\x18\x01 \x01(\x0b2\x17.malachi.v1.RangeNumberR\x05range\x122\n\x08produced\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced"\x99\x01\n\x08HotRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12-\n\x05range\x18\x02 \x01(\x0b2\x17.malachi.v1.RangeNumberR\x05range\x12\x14\n\x05share\x18\x03 \x01(\x01R\x05share\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced"\x18\n\x16GetClusterStatsRequest"\xe3\x01\n\x17GetClusterStatsResponse\x122\n\x08produced\x18\x01 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x12/\n\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers\x12"\n\nopen_feeds\x18\x04 \x01(\x04H\x00R\topenFeeds\x88\x01\x01B\r\n\x0b_open_feeds"d\n\nThroughput\x12,\n\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond"\xe0\x04\n\x05Range\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12-\n\x05state\x18\x03 \x01(\x0e2\x17.malachi.v1.Range.StateR\x05state\x12\x14\n\x05start\x18\x04 \x01(\x04R\x05start\x12\x1d\n\nsealed_end\x18\x05 \x01(\x04R\tsealedEnd\x12!\n\x0copen_segment\x18\x06 \x01(\tR\x0bopenSegment\x12\x1a\n\x08segments\x18\x07 \x01(\x05R\x08segments\x12(\n\rcommitted_end\x18\x08 \x01(\x04H\x00R\x0ccommittedEnd\x88\x01\x01\x12\x1d\n\nblocked_by\x18\t \x01(\tR\tblockedBy\x12!\n\x0cclosed_bytes\x18\n \x01(\x04R\x0bclosedBytes\x12\x10\n\x03seq\x18\x0b \x01(\rR\x03seq\x12\x1a\n\x08children\x18\x0c \x03(\tR\x08children\x12,\n\x0fkafka_partition\x18\r \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x0e \x01(\x03H\x02R\x0fkafkaBaseOffset\x88\x01\x01"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\n\n\x06ACTIVE\x10\x01\x12\x0b\n\x07SEALING\x10\x02\x12\n\n\x06SEALED\x10\x03B\x10\n\x0e_committed_endB\x12\n\x10_kafka_partitionB\x14\n\x12_kafka_base_offset"?\n\x11SplitRangeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range"?\n\x12SplitRangeResponse\x12)\n\x06ranges\x18\x01 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges"B\n\x12MergeRangesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06ranges\x18\x02 \x03(\tR\x06ranges">\n\x13MergeRangesResponse\x12\'\n\x05range\x18\x01 \x01(\x0b2\x11.malachi.v1.RangeR\x05range"\xd4\x05\n\x12UpdateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n\x06labels\x18\x03 \x01(\x0b2\x14.malachi.v1.LabelSetR\x06labels\x124\n\x13deletion_protection\x18\x04 \x01(\x08H\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n\x10kafka_partitions\x18\x07 \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n\toverrides\x18\x08 \x03(\x0b2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n\x10confirm_deletion\x18\x14 \x01(\x08R\x0fconfirmDeletion\x12%\n\x0bpartitioner\x18\x15 \x01(\tH\x04R\x0bpartitioner\x88\x01\x01\x12\x10\n\x03uid\x18\x16 \x01(\tR\x03uid\x12"\n\nmin_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x12\x1d\n\nallow_hold\x18\x18 \x01(\x08R\tallowHold\x12\x18\n\x07upgrade\x18\x19 \x01(\x08R\x07upgrade\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n\x14_deletion_protectionB\t\n\x07_policyB\t\n\x07_rangesB\x13\n\x11_kafka_partitionsB\x0e\n\x0c_partitionerB\r\n\x0b_min_ranges"\x7f\n\x08LabelSet\x128\n\x06labels\x18\x01 \x03(\x0b2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xcb\x01\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x16\n\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n\nreductions\x18\x14 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12#\n\rorder_warning\x18\x15 \x01(\tR\x0corderWarning"\x87\x01\n\x13PreviewTopicRequest\x126\n\x06update\x18\x01 \x01(\x0b2\x1e.malachi.v1.UpdateTopicRequestR\x06update\x128\n\x06assume\x18\x02 \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume"\x92\x01\n\x14PreviewTopicResponse\x12&\n\x05risks\x18\x01 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x03 \x03(\tR\x08warnings"\xcb\x02\n\x04Risk\x12)\n\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12#\n\rneeds_consent\x18\x03 \x01(\x08R\x0cneedsConsent"\xde\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n\nKEEPS_LESS\x10\x01\x12\x11\n\rKEEPS_NOTHING\x10\x02\x12\x15\n\x11STARTS_COMPACTION\x10\x03\x12\x18\n\x14EXPIRES_LAST_RECORDS\x10\x04\x12\x0e\n\nMOVES_KEYS\x10\x05\x12\x18\n\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n\x13INVALIDATES_OFFSETS\x10\x07\x12\x14\n\x10DEPENDS_ON_ORDER\x10\x08\x12\x13\n\x0fAFFECTS_CLIENTS\x10\t"\xaa\x01\n\x12DeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n\rflush_timeout\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0cflushTimeout"\xdc\x01\n\x13DeleteTopicResponse\x12\x18\n\x07flushed\x18\x0b \x01(\x08R\x07flushed\x12\x1f\n\x0bnot_flushed\x18\x0c \x01(\tR\nnotFlushed\x12G\n\x11undelete_deadline\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12A\n\x0edrain_deadline\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\rdrainDeadline"_\n\x18ListDeletedTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"u\n\x19ListDeletedTopicsResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xc9\x02\n\x0cDeletedTopic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bdelete_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ndeleteTime\x12G\n\x11undelete_deadline\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n\x0cundeleted_as\x18\x05 \x01(\tR\x0bundeletedAs\x12A\n\x0edrain_deadline\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\rdrainDeadline\x12\'\n\x0fdrain_abandoned\x18\x07 \x01(\x08R\x0edrainAbandoned"i\n\x14UndeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x03 \x01(\tR\x02as\x12\x1b\n\tend_drain\x18\x04 \x01(\x08R\x08endDrain"\xc2\x01\n\x15UndeleteTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n\x12oldest_upload_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"9\n\x11PurgeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid"\x89\x01\n\x12PurgeTopicResponse\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12C\n\x10remaining_copies\x18\x03 \x03(\x0b2\x18.malachi.v1.DeletedTopicR\x0fremainingCopies"(\n\x10RollTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"/\n\x11RollTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x05R\x08segments"\xf1\x02\n\x10TrimTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x06before\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n\x03all\x18\x04 \x01(\x08R\x03all\x12\x17\n\x07dry_run\x18\x05 \x01(\x08R\x06dryRun\x12f\n\x14before_kafka_offsets\x18\x06 \x03(\x0b24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x12\'\n\x0fbucket_optional\x18\x07 \x01(\x08R\x0ebucketOptional\x1aE\n\x17BeforeKafkaOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01"\xbd\x01\n\x11TrimTopicResponse\x120\n\x07deleted\x18\x01 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x12#\n\ropen_segments\x18\x02 \x01(\x05R\x0copenSegments\x12\x18\n\x07offsets\x18\x03 \x01(\x04R\x07offsets\x12\x10\n\x03uid\x18\x04 \x01(\tR\x03uid\x12%\n\x0ehidden_offsets\x18\x05 \x01(\x04R\rhiddenOffsets"}\n\x13ListSegmentsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12#\n\rfirst_segment\x18\x03 \x01(\tR\x0cfirstSegment"o\n\x14ListSegmentsResponse\x12/\n\x08segments\x18\x01 \x03(\x0b2\x13.malachi.v1.SegmentR\x08segments\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa6\x05\n\x07Segment\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12/\n\x05state\x18\x03 \x01(\x0e2\x19.malachi.v1.Segment.StateR\x05state\x12\x12\n\x04base\x18\x04 \x01(\x04R\x04base\x12\x15\n\x03end\x18\x05 \x01(\x04H\x00R\x03end\x88\x01\x01\x12\x19\n\x05bytes\x18\x06 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x12\x16\n\x06digest\x18\x07 \x01(\tR\x06digest\x12\x1a\n\x08replicas\x18\x08 \x03(\tR\x08replicas\x12;\n\x0bcreate_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x127\n\tseal_time\x18\n \x01(\x0b2\x1a.google.protobuf.TimestampR\x08sealTime\x12\x1f\n\x0bseal_reason\x18\x0b \x01(\tR\nsealReason\x12 \n\tlost_from\x18\x0c \x01(\x04H\x02R\x08lostFrom\x88\x01\x01\x12\x1a\n\x08incoming\x18\r \x03(\tR\x08incoming\x12#\n\rcopies_wanted\x18\x0e \x01(\x05R\x0ccopiesWanted\x120\n\x06object\x18\x0f \x01(\x0b2\x18.malachi.v1.StoredObjectR\x06object\x12\x1b\n\twaits_for\x18\x10 \x01(\tR\x08waitsFor\x12\x1c\n\tcompacted\x18\x11 \x01(\x08R\tcompacted"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\n\n\x06SEALED\x10\x02\x12\r\n\tABANDONED\x10\x03B\x06\n\x04_endB\x08\n\x06_bytesB\x0c\n\n_lost_from"m\n\x17GetClusterStatusRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12%\n\x0einclude_health\x18\x02 \x01(\x08R\rincludeHealth"\xae\x05\n\x18GetClusterStatusResponse\x12\x1d\n\ncluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n\x05level\x18\x02 \x01(\x05R\x05level\x12,\n\x07brokers\x18\x03 \x03(\x0b2\x12.malachi.v1.BrokerR\x07brokers\x12\x16\n\x06vnodes\x18\x04 \x01(\x05R\x06vnodes\x12\x18\n\x07version\x18\x05 \x01(\tR\x07version\x121\n\x06groups\x18\x06 \x03(\x0b2\x19.malachi.v1.MetadataGroupR\x06groups\x12*\n\x06copies\x18\x07 \x01(\x0b2\x12.malachi.v1.CopiesR\x06copies\x12&\n\x0fnext_page_token\x18\x08 \x01(\tR\rnextPageToken\x127\n\x0baccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\naccessMode\x126\n\nredundancy\x18\n \x01(\x0b2\x16.malachi.v1.RedundancyR\nredundancy\x121\n\x06health\x18\x0b \x01(\x0b2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12@\n\x0elevel_rises_at\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clevelRisesAt\x12\x1d\n\nnext_level\x18\x0e \x01(\rR\tnextLevel\x12N\n\x15level_postponed_until\x18\x0f \x01(\x0b2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil"\xc8\x05\n\rClusterHealth\x125\n\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n\x07summary\x18\x03 \x01(\tR\x07summary\x12/\n\x06causes\x18\x04 \x03(\x0b2\x17.malachi.v1.HealthCauseR\x06causes\x12#\n\rrefused_calls\x18\x05 \x01(\x04R\x0crefusedCalls\x12%\n\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n\x08refusals\x18\x07 \x03(\x0b2\x18.malachi.v1.RefusedCallsR\x08refusals\x12?\n\x0elagging_groups\x18\x08 \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n\x0estopped_groups\x18\t \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\x123\n\x08warnings\x18\n \x03(\x0b2\x17.malachi.v1.HealthCauseR\x08warnings\x123\n\nhot_ranges\x18\x0b \x03(\x0b2\x14.malachi.v1.HotRangeR\thotRanges"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07HEALTHY\x10\x01\x12\x0c\n\x08DEGRADED\x10\x02\x12\x08\n\x04DOWN\x10\x03"H\n\x06Writes\x12\x16\n\x12WRITES_UNSPECIFIED\x10\x00\x12\x0b\n\x07WORKING\x10\x01\x12\x0c\n\x08IMPAIRED\x10\x02\x12\x0b\n\x07FAILING\x10\x03"\xe1\x01\n\x0cRefusedCalls\x12\x16\n\x06method\x18\x01 \x01(\tR\x06method\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n\x05limit\x18\x03 \x01(\tR\x05limit\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x12\n\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n\tclient_id\x18\x06 \x01(\tR\x08clientId\x12\x16\n\x06writes\x18\x07 \x01(\x08R\x06writes\x12\x14\n\x05count\x18\x08 \x01(\x04R\x05count\x12\x16\n\x06advice\x18\t \x01(\tR\x06advice"\xd0\x01\n\x0cGroupBacklog\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n\x0blag_records\x18\x03 \x01(\x04R\nlagRecords\x12\x1f\n\x0blag_seconds\x18\x04 \x01(\x03R\nlagSeconds\x12\x18\n\x07members\x18\x05 \x01(\x05R\x07members\x128\n\x0bstuck_range\x18\x06 \x01(\x0b2\x17.malachi.v1.RangeNumberR\nstuckRange"\xad\x01\n\x0bHealthCause\x12\x12\n\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x06 \x01(\tR\x05group\x12\x18\n\x07setting\x18\x07 \x01(\tR\x07setting"\xdb\x01\n\nRedundancy\x12<\n\nimprovable\x18\x01 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\nimprovable\x123\n\x07brokers\x18\x02 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x07brokers\x12/\n\x05zones\x18\x03 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x05zones\x12)\n\x10lagging_segments\x18\x04 \x01(\x03R\x0flaggingSegments"r\n\rFailureImpact\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08can_fail\x18\x02 \x01(\x08R\x07canFail\x122\n\x05stops\x18\x03 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\x05stops"t\n\x10RedundancyCounts\x12\x1f\n\x0braft_groups\x18\x01 \x01(\x03R\nraftGroups\x12\x16\n\x06ranges\x18\x02 \x01(\x03R\x06ranges\x12\'\n\x0fsealed_segments\x18\x03 \x01(\x03R\x0esealedSegments"\xae\x01\n\x06Copies\x12%\n\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n\rmissing_bytes\x18\x02 \x01(\x03R\x0cmissingBytes\x12\x16\n\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n\x0ccoming_bytes\x18\x04 \x01(\x03R\x0bcomingBytes\x12\x1d\n\nshort_open\x18\x05 \x01(\x03R\tshortOpen"\x80\x05\n\x06Broker\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n\x05state\x18\x03 \x01(\tR\x05state\x12&\n\x0fdisk_free_bytes\x18\x04 \x01(\x04R\rdiskFreeBytes\x12(\n\x10disk_total_bytes\x18\x05 \x01(\x04R\x0ediskTotalBytes\x121\n\x14administrative_state\x18\x06 \x01(\tR\x13administrativeState\x12\x14\n\x05alive\x18\x07 \x01(\x08R\x05alive\x121\n\x06absent\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\x06absent\x12?\n\taddresses\x18\t \x03(\x0b2!.malachi.v1.Broker.AddressesEntryR\taddresses\x12B\n\nattributes\x18\n \x03(\x0b2".malachi.v1.Broker.AttributesEntryR\nattributes\x12\x18\n\x07version\x18\x0b \x01(\tR\x07version\x12\x14\n\x05level\x18\x0c \x01(\x05R\x05level\x12\x14\n\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n\x04slot\x18\x0e \x01(\tR\x04slot\x12\x12\n\x04name\x18\x0f \x01(\tR\x04name\x1a<\n\x0eAddressesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n\x0fAttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xa4\x01\n\rMetadataGroup\x12\x14\n\x05vnode\x18\x01 \x01(\x05R\x05vnode\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12\x16\n\x06voters\x18\x03 \x03(\tR\x06voters\x12\x1d\n\nnon_voting\x18\x04 \x03(\tR\tnonVoting\x12\x18\n\x07applied\x18\x05 \x01(\x04R\x07applied\x12\x14\n\x05waits\x18\x06 \x01(\tR\x05waits"J\n\x0cBlockedRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12\x0e\n\x02by\x18\x03 \x01(\tR\x02by"G\n\x18ListBlockedRangesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"\xa2\x01\n\x19ListBlockedRangesResponse\x120\n\x06ranges\x18\x01 \x03(\x0b2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken"\xea\r\n\x0ePolicySettings\x122\n\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n\x0cmin_replicas\x18\x02 \x01(\x05H\x01R\x0bminReplicas\x88\x01\x01\x12\x17\n\x04acks\x18\x03 \x01(\tH\x02R\x04acks\x88\x01\x01\x12 \n\tspread_by\x18\x04 \x01(\tH\x03R\x08spreadBy\x88\x01\x01\x12$\n\x0bmin_domains\x18\x05 \x01(\x05H\x04R\nminDomains\x88\x01\x01\x12!\n\tplacement\x18\x06 \x01(\tH\x05R\tplacement\x88\x01\x01\x12/\n\x11segment_max_bytes\x18\x07 \x01(\x04H\x06R\x0fsegmentMaxBytes\x88\x01\x01\x12A\n\x0fsegment_max_age\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\rsegmentMaxAge\x12>\n\x11retention_max_age\x18\t \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0fretentionMaxAge\x12D\n\x13retention_max_bytes\x18\n \x01(\x0b2\x14.malachi.v1.MaxBytesR\x11retentionMaxBytes\x12\x1d\n\x07tiering\x18\x0b \x01(\x08H\x07R\x07tiering\x88\x01\x01\x12*\n\x0etiering_bucket\x18\x0c \x01(\tH\x08R\rtieringBucket\x88\x01\x01\x127\n\x15tiering_storage_class\x18\r \x01(\tH\tR\x13tieringStorageClass\x88\x01\x01\x12>\n\rtiering_delay\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0ctieringDelay\x12I\n\x17local_retention_max_age\x18\x0f \x01(\x0b2\x12.malachi.v1.MaxAgeR\x14localRetentionMaxAge\x12O\n\x19local_retention_max_bytes\x18\x10 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x16localRetentionMaxBytes\x12I\n\x16split_bytes_per_second\x18\x11 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x13splitBytesPerSecond\x12M\n\x18split_records_per_second\x18\x12 \x01(\x0b2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12"\n\nmax_ranges\x18\x13 \x01(\x05H\nR\tmaxRanges\x88\x01\x01\x123\n\x13split_for_consumers\x18\x1b \x01(\x08H\x0bR\x11splitForConsumers\x88\x01\x01\x123\n\x0bmerge_after\x18\x1c \x01(\x0b2\x12.malachi.v1.MaxAgeR\nmergeAfter\x128\n\x0egroup_max_idle\x18\x14 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0cgroupMaxIdle\x12 \n\tkey_index\x18\x15 \x01(\x08H\x0cR\x08keyIndex\x88\x01\x01\x12#\n\ncompaction\x18\x16 \x01(\x08H\rR\ncompaction\x88\x01\x01\x12C\n\x13tombstone_retention\x18\x17 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n\rvalidate_keys\x18\x18 \x01(\x08H\x0eR\x0cvalidateKeys\x88\x01\x01\x12,\n\x0fvalidate_values\x18\x19 \x01(\x08H\x0fR\x0evalidateValues\x88\x01\x01\x12-\n\x10record_max_bytes\x18\x1a \x01(\x04H\x10R\x0erecordMaxBytes\x88\x01\x01B\x15\n\x13_replication_factorB\x0f\n\r_min_replicasB\x07\n\x05_acksB\x0c\n\n_spread_byB\x0e\n\x0c_min_domainsB\x0c\n\n_placementB\x14\n\x12_segment_max_bytesB\n\n\x08_tieringB\x11\n\x0f_tiering_bucketB\x18\n\x16_tiering_storage_classB\r\n\x0b_max_rangesB\x16\n\x14_split_for_consumersB\x0c\n\n_key_indexB\r\n\x0b_compactionB\x10\n\x0e_validate_keysB\x12\n\x10_validate_valuesB\x13\n\x11_record_max_bytes"T\n\x06MaxAge\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12-\n\x03max\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationH\x00R\x03maxB\x07\n\x05bound";\n\x08MaxBytes\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound";\n\x08MaxCount\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound"\xd3\x02\n\x06Policy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x128\n\teffective\x18\x04 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\teffective\x129\n\x07origins\x18\x05 \x03(\x0b2\x1f.malachi.v1.Policy.OriginsEntryR\x07origins\x12\x16\n\x06quorum\x18\x06 \x01(\x05R\x06quorum\x12\x1a\n\x08warnings\x18\x07 \x03(\tR\x08warnings\x1a:\n\x0cOriginsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x13ListPoliciesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"n\n\x14ListPoliciesResponse\x12.\n\x08policies\x18\x01 \x03(\x0b2\x12.malachi.v1.PolicyR\x08policies\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xb8\x01\n\x13CreatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n\x10confirm_deletion\x18\x04 \x01(\x08R\x0fconfirmDeletion\x12\x14\n\x05unset\x18\x05 \x03(\tR\x05unset"z\n\x14CreatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"+\n\x15DescribePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name"D\n\x16DescribePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy"\xeb\x01\n\x13UpdatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n\x10confirm_deletion\x18\x05 \x01(\x08R\x0fconfirmDeletion\x12 \n\x0bdeclarative\x18\x06 \x01(\x08R\x0bdeclarative"z\n\x14UpdatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"f\n\x13DeletePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"\x16\n\x14DeletePolicyResponse"\x83\x03\n\x14PreviewPolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x03 \x03(\tR\x05unset\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12+\n\x04page\x18\x05 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06create\x18\x06 \x01(\x08R\x06create\x12)\n\x10confirm_deletion\x18\x07 \x01(\x08R\x0fconfirmDeletion\x12\'\n\x0fonly_reductions\x18\x08 \x01(\x08R\x0eonlyReductions\x128\n\x06assume\x18\t \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12 \n\x0bdeclarative\x18\n \x01(\x08R\x0bdeclarative"\xdf\x02\n\x15PreviewPolicyResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n\nreductions\x18\x03 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x04 \x03(\tR\x08warnings\x12&\n\x05risks\x18\x05 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x12%\n\x0erisks_assessed\x18\x06 \x01(\x08R\rrisksAssessed\x12I\n\x12suggested_settings\x18\x07 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings"\x90\x01\n\nReductions\x12\x14\n\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n\nheld_count\x18\x02 \x01(\x05R\theldCount\x12-\n\x06topics\x18\x03 \x03(\x0b2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n\nincomplete\x18\x04 \x01(\x08R\nincomplete"\xf2\x01\n\tReduction\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x13deletion_protection\x18\x02 \x01(\x08R\x12deletionProtection\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n\x05after\x18\x04 \x01(\tR\x05after\x12>\n\rhold_end_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x18\x06 \x01(\x08R\x12heldUntilConfirmed"\xfc\x01\n\x0cPolicyEffect\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x120\n\x07deleted\x18\x02 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x122\n\x08uploaded\x18\x03 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x08uploaded\x120\n\x07evicted\x18\x04 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07evicted\x12>\n\ncompaction\x18\x05 \x01(\x0b2\x1e.malachi.v1.CompactionEstimateR\ncompaction"\x88\x01\n\x12CompactionEstimate\x12\'\n\x0fsampled_records\x18\x01 \x01(\x04R\x0esampledRecords\x12-\n\x12superseded_records\x18\x02 \x01(\x04R\x11supersededRecords\x12\x1a\n\x08complete\x18\x03 \x01(\x08R\x08complete">\n\nSegmentSum\x12\x1a\n\x08segments\x18\x01 \x01(\x03R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes"E\n\x15SetBrokerStateRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state"D\n\x16SetBrokerStateResponse\x12*\n\x06broker\x18\x01 \x01(\x0b2\x12.malachi.v1.BrokerR\x06broker",\n\x12ClearFailedRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker"\x15\n\x13ClearFailedResponse"\x90\x01\n\x15ResolveSegmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x18\n\x07segment\x18\x02 \x01(\tR\x07segment\x12 \n\tlost_from\x18\x03 \x01(\x04H\x00R\x08lostFrom\x88\x01\x01\x12\x17\n\x07give_up\x18\x04 \x01(\x08R\x06giveUpB\x0c\n\n_lost_from"\xcb\x01\n\x16ResolveSegmentResponse\x12-\n\x07segment\x18\x01 \x01(\x0b2\x13.malachi.v1.SegmentR\x07segment\x12/\n\x06copies\x18\x02 \x03(\x0b2\x17.malachi.v1.SegmentCopyR\x06copies\x12\'\n\rcan_lose_from\x18\x03 \x01(\x04H\x00R\x0bcanLoseFrom\x88\x01\x01\x12\x16\n\x06advice\x18\x04 \x01(\tR\x06adviceB\x10\n\x0e_can_lose_from"\xa6\x01\n\x0bSegmentCopy\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x18\n\x07reached\x18\x02 \x01(\x08R\x07reached\x12&\n\x0cverified_end\x18\x03 \x01(\x04H\x00R\x0bverifiedEnd\x88\x01\x01\x12\x16\n\x06intact\x18\x04 \x01(\x08R\x06intact\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n\r_verified_end"`\n\x11RaiseLevelRequest\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level\x125\n\x08postpone\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationR\x08postpone"\xbc\x01\n\x12RaiseLevelResponse\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level\x12@\n\x0elevel_rises_at\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clevelRisesAt\x12N\n\x15level_postponed_until\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil2\xbe\x1d\n\x0cAdminService\x12N\n\x0bCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n\nListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse"\x03\x90\x02\x01\x12Y\n\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse"\x03\x90\x02\x01\x12_\n\x0fGetClusterStats\x12".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse"\x03\x90\x02\x01\x12Y\n\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse"\x03\x90\x02\x01\x12N\n\x0bUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12V\n\x0cPreviewTopic\x12\x1f.malachi.v1.PreviewTopicRequest\x1a .malachi.v1.PreviewTopicResponse"\x03\x90\x02\x01\x12N\n\x0bDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse"\x03\x90\x02\x01\x12T\n\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12K\n\nPurgeTopic\x12\x1d.malachi.v1.PurgeTopicRequest\x1a\x1e.malachi.v1.PurgeTopicResponse\x12H\n\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n\x0cListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse"\x03\x90\x02\x01\x12e\n\x11ListBlockedRanges\x12$.malachi.v1.ListBlockedRangesRequest\x1a%.malachi.v1.ListBlockedRangesResponse"\x03\x90\x02\x01\x12b\n\x10GetClusterStatus\x12#.malachi.v1.GetClusterStatusRequest\x1a$.malachi.v1.GetClusterStatusResponse"\x03\x90\x02\x01\x12V\n\x0cListPolicies\x12\x1f.malachi.v1.ListPoliciesRequest\x1a .malachi.v1.ListPoliciesResponse"\x03\x90\x02\x01\x12Q\n\x0cCreatePolicy\x12\x1f.malachi.v1.CreatePolicyRequest\x1a .malachi.v1.CreatePolicyResponse\x12\\\n\x0eDescribePolicy\x12!.malachi.v1.DescribePolicyRequest\x1a".malachi.v1.DescribePolicyResponse"\x03\x90\x02\x01\x12Q\n\x0cUpdatePolicy\x12\x1f.malachi.v1.UpdatePolicyRequest\x1a .malachi.v1.UpdatePolicyResponse\x12Q\n\x0cDeletePolicy\x12\x1f.malachi.v1.DeletePolicyRequest\x1a .malachi.v1.DeletePolicyResponse\x12Y\n\rPreviewPolicy\x12 .malachi.v1.PreviewPolicyRequest\x1a!.malachi.v1.PreviewPolicyResponse"\x03\x90\x02\x01\x12W\n\x0eSetBrokerState\x12!.malachi.v1.SetBrokerStateRequest\x1a".malachi.v1.SetBrokerStateResponse\x12N\n\x0bClearFailed\x12\x1e.malachi.v1.ClearFailedRequest\x1a\x1f.malachi.v1.ClearFailedResponse\x12W\n\x0eResolveSegment\x12!.malachi.v1.ResolveSegmentRequest\x1a".malachi.v1.ResolveSegmentResponse\x12K\n\nSplitRange\x12\x1d.malachi.v1.SplitRangeRequest\x1a\x1e.malachi.v1.SplitRangeResponse\x12N\n\x0bMergeRanges\x12\x1e.malachi.v1.MergeRangesRequest\x1a\x1f.malachi.v1.MergeRangesResponse\x12K\n\nRaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12P\n\nListVnodes\x12\x1d.malachi.v1.ListVnodesRequest\x1a\x1e.malachi.v1.ListVnodesResponse"\x03\x90\x02\x01\x12K\n\nSplitVnode\x12\x1d.malachi.v1.SplitVnodeRequest\x1a\x1e.malachi.v1.SplitVnodeResponse\x12E\n\x08AddVnode\x12\x1b.malachi.v1.AddVnodeRequest\x1a\x1c.malachi.v1.AddVnodeResponse\x12]\n\x10CancelVnodeSplit\x12#.malachi.v1.CancelVnodeSplitRequest\x1a$.malachi.v1.CancelVnodeSplitResponse\x12b\n\x10GetTieringStatus\x12#.malachi.v1.GetTieringStatusRequest\x1a$.malachi.v1.GetTieringStatusResponse"\x03\x90\x02\x01\x12]\n\x10SetTieringPaused\x12#.malachi.v1.SetTieringPausedRequest\x1a$.malachi.v1.SetTieringPausedResponse\x12T\n\rReclaimBucket\x12 .malachi.v1.ReclaimBucketRequest\x1a!.malachi.v1.ReclaimBucketResponse\x12K\n\nMoveBucket\x12\x1d.malachi.v1.MoveBucketRequest\x1a\x1e.malachi.v1.MoveBucketResponse\x12K\n\nFlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12T\n\rFlushMetadata\x12 .malachi.v1.FlushMetadataRequest\x1a!.malachi.v1.FlushMetadataResponse\x12Q\n\x0cSweepBuckets\x12\x1f.malachi.v1.SweepBucketsRequest\x1a .malachi.v1.SweepBucketsResponse\x12N\n\x0bPlanRestore\x12\x1e.malachi.v1.PlanRestoreRequest\x1a\x1f.malachi.v1.PlanRestoreResponse\x12Z\n\x0fRestorePolicies\x12".malachi.v1.RestorePoliciesRequest\x1a#.malachi.v1.RestorePoliciesResponse\x12Q\n\x0cRestoreTopic\x12\x1f.malachi.v1.RestoreTopicRequest\x1a .malachi.v1.RestoreTopicResponse\x12K\n\nAdoptTopic\x12\x1d.malachi.v1.AdoptTopicRequest\x1a\x1e.malachi.v1.AdoptTopicResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/admin.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto"\xf5\t\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12!\n\x0cmeta_version\x18\x04 \x01(\x04R\x0bmetaVersion\x125\n\x06labels\x18\x05 \x03(\x0b2\x1d.malachi.v1.Topic.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x06 \x01(\x08R\x12deletionProtection\x12%\n\x0einitial_ranges\x18\x07 \x01(\x05R\rinitialRanges\x12\x16\n\x06policy\x18\x08 \x01(\tR\x06policy\x12#\n\ractive_ranges\x18\t \x01(\x05R\x0cactiveRanges\x12,\n\x05stats\x18\n \x01(\x0b2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n\x10kafka_partitions\x18\x0b \x01(\x05R\x0fkafkaPartitions\x12>\n\toverrides\x18\x0c \x03(\x0b2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n\rhold_end_time\x18\x15 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x182 \x01(\x08R\x12heldUntilConfirmed\x12\x1a\n\x08warnings\x18\x16 \x03(\tR\x08warnings\x12 \n\x0bpartitioner\x18\x17 \x01(\tR\x0bpartitioner\x12$\n\rrepartitioned\x18\x18 \x01(\x08R\rrepartitioned\x127\n\x17partitioner_provisional\x18\x19 \x01(\x08R\x16partitionerProvisional\x12,\n\x12has_misplaced_keys\x18\x1a \x01(\x08R\x10hasMisplacedKeys\x12/\n\x13fitting_partitioner\x18\x1b \x01(\tR\x12fittingPartitioner\x12\x1c\n\tcompacted\x18( \x01(\x08R\tcompacted\x12/\n\x06mirror\x18) \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06mirror\x12\x1d\n\nmin_ranges\x18< \x01(\x05R\tminRanges\x12O\n\x15last_automatic_resize\x18= \x01(\x0b2\x1b.malachi.v1.AutomaticResizeR\x13lastAutomaticResize\x12E\n\x10legacy_behaviors\x18> \x03(\x0b2\x1a.malachi.v1.LegacyBehaviorR\x0flegacyBehaviors\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"`\n\x0eLegacyBehavior\x12\x18\n\x07setting\x18\x01 \x01(\tR\x07setting\x12\x18\n\x07current\x18\x02 \x01(\tR\x07current\x12\x1a\n\x08upgraded\x18\x03 \x01(\tR\x08upgraded"\xac\x02\n\x0fAutomaticResize\x12.\n\x04time\x18\x01 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x127\n\x05cause\x18\x02 \x01(\x0e2!.malachi.v1.AutomaticResize.CauseR\x05cause\x12#\n\rranges_before\x18\x03 \x01(\x05R\x0crangesBefore\x12!\n\x0cranges_after\x18\x04 \x01(\x05R\x0brangesAfter\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason"P\n\x05Cause\x12\x15\n\x11CAUSE_UNSPECIFIED\x10\x00\x12\t\n\x05BYTES\x10\x01\x12\x0b\n\x07RECORDS\x10\x02\x12\r\n\tCONSUMERS\x10\x03\x12\t\n\x05QUIET\x10\x04"\xd3\x04\n\x12CreateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n\x06labels\x18\x03 \x03(\x0b2*.malachi.v1.CreateTopicRequest.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x04 \x01(\x08R\x12deletionProtection\x12\x14\n\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n\x06policy\x18\x06 \x01(\tR\x06policy\x12"\n\rif_not_exists\x18\x07 \x01(\x08R\x0bifNotExists\x12)\n\x10kafka_partitions\x18\x08 \x01(\x05R\x0fkafkaPartitions\x12K\n\toverrides\x18\t \x03(\x0b2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x12 \n\x0bpartitioner\x18\n \x01(\tR\x0bpartitioner\x12(\n\x10min_kafka_offset\x18\x1a \x01(\x03R\x0eminKafkaOffset\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"X\n\x13CreateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x18\n\x07existed\x18\x02 \x01(\x08R\x07existed"X\n\x11ListTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b2\x11.malachi.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"v\n\x14DescribeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1d\n\nwith_kafka\x18\x03 \x01(\x08R\twithKafka"\xe6\x01\n\x15DescribeTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12)\n\x06ranges\x18\x02 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12,\n\x05kafka\x18\x0e \x01(\x0b2\x16.malachi.v1.KafkaTopicR\x05kafkaB\x08\n\x06_vnode"\x9a\x01\n\nKafkaTopic\x12:\n\npartitions\x18\x01 \x03(\x0b2\x1a.malachi.v1.KafkaPartitionR\npartitions\x124\n\x08settings\x18\x02 \x03(\x0b2\x18.malachi.v1.KafkaSettingR\x08settings\x12\x1a\n\x08replicas\x18\x03 \x01(\x05R\x08replicas"\xa5\x02\n\x0eKafkaPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12$\n\x0eleader_node_id\x18\x03 \x01(\x05R\x0cleaderNodeId\x12%\n\x0eleader_address\x18\x04 \x01(\tR\rleaderAddress\x12!\n\x0cstart_offset\x18\x05 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x06 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x12\x1b\n\trange_seq\x18\x07 \x01(\rR\x08rangeSeq\x12\x1d\n\nblocked_by\x18\x08 \x01(\tR\tblockedByB\r\n\x0b_end_offset"n\n\x0cKafkaSetting\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\x12\x1e\n\noverridden\x18\x03 \x01(\x08R\noverridden\x12\x14\n\x05inert\x18\x04 \x01(\x08R\x05inert"O\n\x14GetTopicStatsRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1f\n\x0bwith_ranges\x18\x02 \x01(\x08R\nwithRanges"x\n\x15GetTopicStatsResponse\x12.\n\x06topics\x18\x01 \x03(\x0b2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers"\x83\x03\n\nTopicStats\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\x07records\x18\x02 \x01(\x04H\x00R\x07records\x88\x01\x01\x12\x19\n\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x05 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x120\n\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01\x12.\n\x06ranges\x18\x07 \x03(\x0b2\x16.malachi.v1.RangeStatsR\x06ranges\x121\n\thot_range\x18\x08 \x01(\x0b2\x14.malachi.v1.HotRangeR\x08hotRangeB\n\n\x08_recordsB\x08\n\x06_bytesB\x14\n\x12_unindexed_offsets"o\n\nRangeStats\x12-\n\x05range\x18\x01 \x01(\x0b2\x17.malachi.v1.RangeNumberR\x05range\x122\n\x08produced\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced"\x99\x01\n\x08HotRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12-\n\x05range\x18\x02 \x01(\x0b2\x17.malachi.v1.RangeNumberR\x05range\x12\x14\n\x05share\x18\x03 \x01(\x01R\x05share\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced"\x18\n\x16GetClusterStatsRequest"\xe3\x01\n\x17GetClusterStatsResponse\x122\n\x08produced\x18\x01 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x12/\n\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers\x12"\n\nopen_feeds\x18\x04 \x01(\x04H\x00R\topenFeeds\x88\x01\x01B\r\n\x0b_open_feeds"d\n\nThroughput\x12,\n\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond"\xe0\x04\n\x05Range\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12-\n\x05state\x18\x03 \x01(\x0e2\x17.malachi.v1.Range.StateR\x05state\x12\x14\n\x05start\x18\x04 \x01(\x04R\x05start\x12\x1d\n\nsealed_end\x18\x05 \x01(\x04R\tsealedEnd\x12!\n\x0copen_segment\x18\x06 \x01(\tR\x0bopenSegment\x12\x1a\n\x08segments\x18\x07 \x01(\x05R\x08segments\x12(\n\rcommitted_end\x18\x08 \x01(\x04H\x00R\x0ccommittedEnd\x88\x01\x01\x12\x1d\n\nblocked_by\x18\t \x01(\tR\tblockedBy\x12!\n\x0cclosed_bytes\x18\n \x01(\x04R\x0bclosedBytes\x12\x10\n\x03seq\x18\x0b \x01(\rR\x03seq\x12\x1a\n\x08children\x18\x0c \x03(\tR\x08children\x12,\n\x0fkafka_partition\x18\r \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x0e \x01(\x03H\x02R\x0fkafkaBaseOffset\x88\x01\x01"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\n\n\x06ACTIVE\x10\x01\x12\x0b\n\x07SEALING\x10\x02\x12\n\n\x06SEALED\x10\x03B\x10\n\x0e_committed_endB\x12\n\x10_kafka_partitionB\x14\n\x12_kafka_base_offset"?\n\x11SplitRangeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range"?\n\x12SplitRangeResponse\x12)\n\x06ranges\x18\x01 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges"B\n\x12MergeRangesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06ranges\x18\x02 \x03(\tR\x06ranges">\n\x13MergeRangesResponse\x12\'\n\x05range\x18\x01 \x01(\x0b2\x11.malachi.v1.RangeR\x05range"\xac\x06\n\x12UpdateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n\x06labels\x18\x03 \x01(\x0b2\x14.malachi.v1.LabelSetR\x06labels\x124\n\x13deletion_protection\x18\x04 \x01(\x08H\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n\x10kafka_partitions\x18\x07 \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n\toverrides\x18\x08 \x03(\x0b2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n\x10confirm_deletion\x18\x14 \x01(\x08R\x0fconfirmDeletion\x12%\n\x0bpartitioner\x18\x15 \x01(\tH\x04R\x0bpartitioner\x88\x01\x01\x12\x10\n\x03uid\x18\x16 \x01(\tR\x03uid\x12"\n\nmin_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x12\x1d\n\nallow_hold\x18\x18 \x01(\x08R\tallowHold\x12\x18\n\x07upgrade\x18\x19 \x01(\x08R\x07upgrade\x12\x16\n\x06accept\x18\x1a \x03(\tR\x06accept\x12\x1c\n\tpreviewed\x18\x1b \x01(\tR\tpreviewed\x12 \n\x0bdeclarative\x18\x1c \x01(\x08R\x0bdeclarative\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n\x14_deletion_protectionB\t\n\x07_policyB\t\n\x07_rangesB\x13\n\x11_kafka_partitionsB\x0e\n\x0c_partitionerB\r\n\x0b_min_ranges"\x7f\n\x08LabelSet\x128\n\x06labels\x18\x01 \x03(\x0b2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xbb\x01\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x16\n\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n\nreductions\x18\x14 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductionsJ\x04\x08\x15\x10\x16R\rorder_warning"\xa3\x01\n\x13PreviewTopicRequest\x126\n\x06update\x18\x01 \x01(\x0b2\x1e.malachi.v1.UpdateTopicRequestR\x06update\x128\n\x06assume\x18\x02 \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12\x1a\n\x08deletion\x18\x03 \x01(\x08R\x08deletion"\xaa\x01\n\x14PreviewTopicResponse\x12&\n\x05risks\x18\x01 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x03 \x03(\tR\x08warnings\x12\x16\n\x06digest\x18\x04 \x01(\tR\x06digest"\xf9\x02\n\x04Risk\x12)\n\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12#\n\rneeds_consent\x18\x03 \x01(\x08R\x0cneedsConsent\x12\x16\n\x06accept\x18\x04 \x01(\tR\x06accept"\xf4\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n\nKEEPS_LESS\x10\x01\x12\x11\n\rKEEPS_NOTHING\x10\x02\x12\x15\n\x11STARTS_COMPACTION\x10\x03\x12\x18\n\x14EXPIRES_LAST_RECORDS\x10\x04\x12\x0e\n\nMOVES_KEYS\x10\x05\x12\x18\n\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n\x13INVALIDATES_OFFSETS\x10\x07\x12\x13\n\x0fAFFECTS_CLIENTS\x10\t\x12\x12\n\x0eDROPS_ERASURES\x10\n"\x04\x08\x08\x10\x08*\x10DEPENDS_ON_ORDER"\xc2\x01\n\x12DeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n\rflush_timeout\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0cflushTimeout\x12\x16\n\x06accept\x18\x0f \x03(\tR\x06accept"\xdc\x01\n\x13DeleteTopicResponse\x12\x18\n\x07flushed\x18\x0b \x01(\x08R\x07flushed\x12\x1f\n\x0bnot_flushed\x18\x0c \x01(\tR\nnotFlushed\x12G\n\x11undelete_deadline\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12A\n\x0edrain_deadline\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\rdrainDeadline"_\n\x18ListDeletedTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"u\n\x19ListDeletedTopicsResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xc9\x02\n\x0cDeletedTopic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bdelete_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ndeleteTime\x12G\n\x11undelete_deadline\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n\x0cundeleted_as\x18\x05 \x01(\tR\x0bundeletedAs\x12A\n\x0edrain_deadline\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\rdrainDeadline\x12\'\n\x0fdrain_abandoned\x18\x07 \x01(\x08R\x0edrainAbandoned"i\n\x14UndeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x03 \x01(\tR\x02as\x12\x1b\n\tend_drain\x18\x04 \x01(\x08R\x08endDrain"\xc2\x01\n\x15UndeleteTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n\x12oldest_upload_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"X\n\x11PurgeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n\nother_uids\x18\x03 \x03(\tR\totherUids"\\\n\x12PurgeTopicResponse\x12\x18\n\x07objects\x18\x01 \x01(\x04R\x07objects\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesJ\x04\x08\x03\x10\x04R\x10remaining_copies"(\n\x10RollTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"/\n\x11RollTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x05R\x08segments"\xf1\x02\n\x10TrimTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x06before\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n\x03all\x18\x04 \x01(\x08R\x03all\x12\x17\n\x07dry_run\x18\x05 \x01(\x08R\x06dryRun\x12f\n\x14before_kafka_offsets\x18\x06 \x03(\x0b24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x12\'\n\x0fbucket_optional\x18\x07 \x01(\x08R\x0ebucketOptional\x1aE\n\x17BeforeKafkaOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01"\xbd\x01\n\x11TrimTopicResponse\x120\n\x07deleted\x18\x01 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x12#\n\ropen_segments\x18\x02 \x01(\x05R\x0copenSegments\x12\x18\n\x07offsets\x18\x03 \x01(\x04R\x07offsets\x12\x10\n\x03uid\x18\x04 \x01(\tR\x03uid\x12%\n\x0ehidden_offsets\x18\x05 \x01(\x04R\rhiddenOffsets"}\n\x13ListSegmentsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12#\n\rfirst_segment\x18\x03 \x01(\tR\x0cfirstSegment"o\n\x14ListSegmentsResponse\x12/\n\x08segments\x18\x01 \x03(\x0b2\x13.malachi.v1.SegmentR\x08segments\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa6\x05\n\x07Segment\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12/\n\x05state\x18\x03 \x01(\x0e2\x19.malachi.v1.Segment.StateR\x05state\x12\x12\n\x04base\x18\x04 \x01(\x04R\x04base\x12\x15\n\x03end\x18\x05 \x01(\x04H\x00R\x03end\x88\x01\x01\x12\x19\n\x05bytes\x18\x06 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x12\x16\n\x06digest\x18\x07 \x01(\tR\x06digest\x12\x1a\n\x08replicas\x18\x08 \x03(\tR\x08replicas\x12;\n\x0bcreate_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x127\n\tseal_time\x18\n \x01(\x0b2\x1a.google.protobuf.TimestampR\x08sealTime\x12\x1f\n\x0bseal_reason\x18\x0b \x01(\tR\nsealReason\x12 \n\tlost_from\x18\x0c \x01(\x04H\x02R\x08lostFrom\x88\x01\x01\x12\x1a\n\x08incoming\x18\r \x03(\tR\x08incoming\x12#\n\rcopies_wanted\x18\x0e \x01(\x05R\x0ccopiesWanted\x120\n\x06object\x18\x0f \x01(\x0b2\x18.malachi.v1.StoredObjectR\x06object\x12\x1b\n\twaits_for\x18\x10 \x01(\tR\x08waitsFor\x12\x1c\n\tcompacted\x18\x11 \x01(\x08R\tcompacted"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\n\n\x06SEALED\x10\x02\x12\r\n\tABANDONED\x10\x03B\x06\n\x04_endB\x08\n\x06_bytesB\x0c\n\n_lost_from"m\n\x17GetClusterStatusRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12%\n\x0einclude_health\x18\x02 \x01(\x08R\rincludeHealth"\xae\x05\n\x18GetClusterStatusResponse\x12\x1d\n\ncluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n\x05level\x18\x02 \x01(\x05R\x05level\x12,\n\x07brokers\x18\x03 \x03(\x0b2\x12.malachi.v1.BrokerR\x07brokers\x12\x16\n\x06vnodes\x18\x04 \x01(\x05R\x06vnodes\x12\x18\n\x07version\x18\x05 \x01(\tR\x07version\x121\n\x06groups\x18\x06 \x03(\x0b2\x19.malachi.v1.MetadataGroupR\x06groups\x12*\n\x06copies\x18\x07 \x01(\x0b2\x12.malachi.v1.CopiesR\x06copies\x12&\n\x0fnext_page_token\x18\x08 \x01(\tR\rnextPageToken\x127\n\x0baccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\naccessMode\x126\n\nredundancy\x18\n \x01(\x0b2\x16.malachi.v1.RedundancyR\nredundancy\x121\n\x06health\x18\x0b \x01(\x0b2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12@\n\x0elevel_rises_at\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clevelRisesAt\x12\x1d\n\nnext_level\x18\x0e \x01(\rR\tnextLevel\x12N\n\x15level_postponed_until\x18\x0f \x01(\x0b2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil"\xc8\x05\n\rClusterHealth\x125\n\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n\x07summary\x18\x03 \x01(\tR\x07summary\x12/\n\x06causes\x18\x04 \x03(\x0b2\x17.malachi.v1.HealthCauseR\x06causes\x12#\n\rrefused_calls\x18\x05 \x01(\x04R\x0crefusedCalls\x12%\n\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n\x08refusals\x18\x07 \x03(\x0b2\x18.malachi.v1.RefusedCallsR\x08refusals\x12?\n\x0elagging_groups\x18\x08 \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n\x0estopped_groups\x18\t \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\x123\n\x08warnings\x18\n \x03(\x0b2\x17.malachi.v1.HealthCauseR\x08warnings\x123\n\nhot_ranges\x18\x0b \x03(\x0b2\x14.malachi.v1.HotRangeR\thotRanges"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07HEALTHY\x10\x01\x12\x0c\n\x08DEGRADED\x10\x02\x12\x08\n\x04DOWN\x10\x03"H\n\x06Writes\x12\x16\n\x12WRITES_UNSPECIFIED\x10\x00\x12\x0b\n\x07WORKING\x10\x01\x12\x0c\n\x08IMPAIRED\x10\x02\x12\x0b\n\x07FAILING\x10\x03"\xe1\x01\n\x0cRefusedCalls\x12\x16\n\x06method\x18\x01 \x01(\tR\x06method\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n\x05limit\x18\x03 \x01(\tR\x05limit\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x12\n\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n\tclient_id\x18\x06 \x01(\tR\x08clientId\x12\x16\n\x06writes\x18\x07 \x01(\x08R\x06writes\x12\x14\n\x05count\x18\x08 \x01(\x04R\x05count\x12\x16\n\x06advice\x18\t \x01(\tR\x06advice"\xd0\x01\n\x0cGroupBacklog\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n\x0blag_records\x18\x03 \x01(\x04R\nlagRecords\x12\x1f\n\x0blag_seconds\x18\x04 \x01(\x03R\nlagSeconds\x12\x18\n\x07members\x18\x05 \x01(\x05R\x07members\x128\n\x0bstuck_range\x18\x06 \x01(\x0b2\x17.malachi.v1.RangeNumberR\nstuckRange"\xad\x01\n\x0bHealthCause\x12\x12\n\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x06 \x01(\tR\x05group\x12\x18\n\x07setting\x18\x07 \x01(\tR\x07setting"\xdb\x01\n\nRedundancy\x12<\n\nimprovable\x18\x01 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\nimprovable\x123\n\x07brokers\x18\x02 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x07brokers\x12/\n\x05zones\x18\x03 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x05zones\x12)\n\x10lagging_segments\x18\x04 \x01(\x03R\x0flaggingSegments"r\n\rFailureImpact\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08can_fail\x18\x02 \x01(\x08R\x07canFail\x122\n\x05stops\x18\x03 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\x05stops"t\n\x10RedundancyCounts\x12\x1f\n\x0braft_groups\x18\x01 \x01(\x03R\nraftGroups\x12\x16\n\x06ranges\x18\x02 \x01(\x03R\x06ranges\x12\'\n\x0fsealed_segments\x18\x03 \x01(\x03R\x0esealedSegments"\xae\x01\n\x06Copies\x12%\n\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n\rmissing_bytes\x18\x02 \x01(\x03R\x0cmissingBytes\x12\x16\n\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n\x0ccoming_bytes\x18\x04 \x01(\x03R\x0bcomingBytes\x12\x1d\n\nshort_open\x18\x05 \x01(\x03R\tshortOpen"\x80\x05\n\x06Broker\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n\x05state\x18\x03 \x01(\tR\x05state\x12&\n\x0fdisk_free_bytes\x18\x04 \x01(\x04R\rdiskFreeBytes\x12(\n\x10disk_total_bytes\x18\x05 \x01(\x04R\x0ediskTotalBytes\x121\n\x14administrative_state\x18\x06 \x01(\tR\x13administrativeState\x12\x14\n\x05alive\x18\x07 \x01(\x08R\x05alive\x121\n\x06absent\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\x06absent\x12?\n\taddresses\x18\t \x03(\x0b2!.malachi.v1.Broker.AddressesEntryR\taddresses\x12B\n\nattributes\x18\n \x03(\x0b2".malachi.v1.Broker.AttributesEntryR\nattributes\x12\x18\n\x07version\x18\x0b \x01(\tR\x07version\x12\x14\n\x05level\x18\x0c \x01(\x05R\x05level\x12\x14\n\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n\x04slot\x18\x0e \x01(\tR\x04slot\x12\x12\n\x04name\x18\x0f \x01(\tR\x04name\x1a<\n\x0eAddressesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n\x0fAttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xa4\x01\n\rMetadataGroup\x12\x14\n\x05vnode\x18\x01 \x01(\x05R\x05vnode\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12\x16\n\x06voters\x18\x03 \x03(\tR\x06voters\x12\x1d\n\nnon_voting\x18\x04 \x03(\tR\tnonVoting\x12\x18\n\x07applied\x18\x05 \x01(\x04R\x07applied\x12\x14\n\x05waits\x18\x06 \x01(\tR\x05waits"J\n\x0cBlockedRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12\x0e\n\x02by\x18\x03 \x01(\tR\x02by"G\n\x18ListBlockedRangesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"\xa2\x01\n\x19ListBlockedRangesResponse\x120\n\x06ranges\x18\x01 \x03(\x0b2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken"\xea\r\n\x0ePolicySettings\x122\n\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n\x0cmin_replicas\x18\x02 \x01(\x05H\x01R\x0bminReplicas\x88\x01\x01\x12\x17\n\x04acks\x18\x03 \x01(\tH\x02R\x04acks\x88\x01\x01\x12 \n\tspread_by\x18\x04 \x01(\tH\x03R\x08spreadBy\x88\x01\x01\x12$\n\x0bmin_domains\x18\x05 \x01(\x05H\x04R\nminDomains\x88\x01\x01\x12!\n\tplacement\x18\x06 \x01(\tH\x05R\tplacement\x88\x01\x01\x12/\n\x11segment_max_bytes\x18\x07 \x01(\x04H\x06R\x0fsegmentMaxBytes\x88\x01\x01\x12A\n\x0fsegment_max_age\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\rsegmentMaxAge\x12>\n\x11retention_max_age\x18\t \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0fretentionMaxAge\x12D\n\x13retention_max_bytes\x18\n \x01(\x0b2\x14.malachi.v1.MaxBytesR\x11retentionMaxBytes\x12\x1d\n\x07tiering\x18\x0b \x01(\x08H\x07R\x07tiering\x88\x01\x01\x12*\n\x0etiering_bucket\x18\x0c \x01(\tH\x08R\rtieringBucket\x88\x01\x01\x127\n\x15tiering_storage_class\x18\r \x01(\tH\tR\x13tieringStorageClass\x88\x01\x01\x12>\n\rtiering_delay\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0ctieringDelay\x12I\n\x17local_retention_max_age\x18\x0f \x01(\x0b2\x12.malachi.v1.MaxAgeR\x14localRetentionMaxAge\x12O\n\x19local_retention_max_bytes\x18\x10 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x16localRetentionMaxBytes\x12I\n\x16split_bytes_per_second\x18\x11 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x13splitBytesPerSecond\x12M\n\x18split_records_per_second\x18\x12 \x01(\x0b2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12"\n\nmax_ranges\x18\x13 \x01(\x05H\nR\tmaxRanges\x88\x01\x01\x123\n\x13split_for_consumers\x18\x1b \x01(\x08H\x0bR\x11splitForConsumers\x88\x01\x01\x123\n\x0bmerge_after\x18\x1c \x01(\x0b2\x12.malachi.v1.MaxAgeR\nmergeAfter\x128\n\x0egroup_max_idle\x18\x14 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0cgroupMaxIdle\x12 \n\tkey_index\x18\x15 \x01(\x08H\x0cR\x08keyIndex\x88\x01\x01\x12#\n\ncompaction\x18\x16 \x01(\x08H\rR\ncompaction\x88\x01\x01\x12C\n\x13tombstone_retention\x18\x17 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n\rvalidate_keys\x18\x18 \x01(\x08H\x0eR\x0cvalidateKeys\x88\x01\x01\x12,\n\x0fvalidate_values\x18\x19 \x01(\x08H\x0fR\x0evalidateValues\x88\x01\x01\x12-\n\x10record_max_bytes\x18\x1a \x01(\x04H\x10R\x0erecordMaxBytes\x88\x01\x01B\x15\n\x13_replication_factorB\x0f\n\r_min_replicasB\x07\n\x05_acksB\x0c\n\n_spread_byB\x0e\n\x0c_min_domainsB\x0c\n\n_placementB\x14\n\x12_segment_max_bytesB\n\n\x08_tieringB\x11\n\x0f_tiering_bucketB\x18\n\x16_tiering_storage_classB\r\n\x0b_max_rangesB\x16\n\x14_split_for_consumersB\x0c\n\n_key_indexB\r\n\x0b_compactionB\x10\n\x0e_validate_keysB\x12\n\x10_validate_valuesB\x13\n\x11_record_max_bytes"T\n\x06MaxAge\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12-\n\x03max\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationH\x00R\x03maxB\x07\n\x05bound";\n\x08MaxBytes\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound";\n\x08MaxCount\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound"\xd3\x02\n\x06Policy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x128\n\teffective\x18\x04 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\teffective\x129\n\x07origins\x18\x05 \x03(\x0b2\x1f.malachi.v1.Policy.OriginsEntryR\x07origins\x12\x16\n\x06quorum\x18\x06 \x01(\x05R\x06quorum\x12\x1a\n\x08warnings\x18\x07 \x03(\tR\x08warnings\x1a:\n\x0cOriginsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x13ListPoliciesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"n\n\x14ListPoliciesResponse\x12.\n\x08policies\x18\x01 \x03(\x0b2\x12.malachi.v1.PolicyR\x08policies\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xd6\x01\n\x13CreatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n\x10confirm_deletion\x18\x04 \x01(\x08R\x0fconfirmDeletion\x12\x14\n\x05unset\x18\x05 \x03(\tR\x05unset\x12\x1c\n\tpreviewed\x18\x06 \x01(\tR\tpreviewed"z\n\x14CreatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"+\n\x15DescribePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name"D\n\x16DescribePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy"\x89\x02\n\x13UpdatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n\x10confirm_deletion\x18\x05 \x01(\x08R\x0fconfirmDeletion\x12 \n\x0bdeclarative\x18\x06 \x01(\x08R\x0bdeclarative\x12\x1c\n\tpreviewed\x18\x07 \x01(\tR\tpreviewed"z\n\x14UpdatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"f\n\x13DeletePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"\x16\n\x14DeletePolicyResponse"\x83\x03\n\x14PreviewPolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x03 \x03(\tR\x05unset\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12+\n\x04page\x18\x05 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06create\x18\x06 \x01(\x08R\x06create\x12)\n\x10confirm_deletion\x18\x07 \x01(\x08R\x0fconfirmDeletion\x12\'\n\x0fonly_reductions\x18\x08 \x01(\x08R\x0eonlyReductions\x128\n\x06assume\x18\t \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12 \n\x0bdeclarative\x18\n \x01(\x08R\x0bdeclarative"\xf7\x02\n\x15PreviewPolicyResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n\nreductions\x18\x03 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x04 \x03(\tR\x08warnings\x12&\n\x05risks\x18\x05 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x12%\n\x0erisks_assessed\x18\x06 \x01(\x08R\rrisksAssessed\x12I\n\x12suggested_settings\x18\x07 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings\x12\x16\n\x06digest\x18\x08 \x01(\tR\x06digest"\x90\x01\n\nReductions\x12\x14\n\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n\nheld_count\x18\x02 \x01(\x05R\theldCount\x12-\n\x06topics\x18\x03 \x03(\x0b2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n\nincomplete\x18\x04 \x01(\x08R\nincomplete"\xf2\x01\n\tReduction\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x13deletion_protection\x18\x02 \x01(\x08R\x12deletionProtection\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n\x05after\x18\x04 \x01(\tR\x05after\x12>\n\rhold_end_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x18\x06 \x01(\x08R\x12heldUntilConfirmed"\xfc\x01\n\x0cPolicyEffect\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x120\n\x07deleted\x18\x02 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x122\n\x08uploaded\x18\x03 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x08uploaded\x120\n\x07evicted\x18\x04 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07evicted\x12>\n\ncompaction\x18\x05 \x01(\x0b2\x1e.malachi.v1.CompactionEstimateR\ncompaction"\x88\x01\n\x12CompactionEstimate\x12\'\n\x0fsampled_records\x18\x01 \x01(\x04R\x0esampledRecords\x12-\n\x12superseded_records\x18\x02 \x01(\x04R\x11supersededRecords\x12\x1a\n\x08complete\x18\x03 \x01(\x08R\x08complete">\n\nSegmentSum\x12\x1a\n\x08segments\x18\x01 \x01(\x03R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes"E\n\x15SetBrokerStateRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state"D\n\x16SetBrokerStateResponse\x12*\n\x06broker\x18\x01 \x01(\x0b2\x12.malachi.v1.BrokerR\x06broker",\n\x12ClearFailedRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker"\x15\n\x13ClearFailedResponse"\x90\x01\n\x15ResolveSegmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x18\n\x07segment\x18\x02 \x01(\tR\x07segment\x12 \n\tlost_from\x18\x03 \x01(\x04H\x00R\x08lostFrom\x88\x01\x01\x12\x17\n\x07give_up\x18\x04 \x01(\x08R\x06giveUpB\x0c\n\n_lost_from"\xcb\x01\n\x16ResolveSegmentResponse\x12-\n\x07segment\x18\x01 \x01(\x0b2\x13.malachi.v1.SegmentR\x07segment\x12/\n\x06copies\x18\x02 \x03(\x0b2\x17.malachi.v1.SegmentCopyR\x06copies\x12\'\n\rcan_lose_from\x18\x03 \x01(\x04H\x00R\x0bcanLoseFrom\x88\x01\x01\x12\x16\n\x06advice\x18\x04 \x01(\tR\x06adviceB\x10\n\x0e_can_lose_from"\xa6\x01\n\x0bSegmentCopy\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x18\n\x07reached\x18\x02 \x01(\x08R\x07reached\x12&\n\x0cverified_end\x18\x03 \x01(\x04H\x00R\x0bverifiedEnd\x88\x01\x01\x12\x16\n\x06intact\x18\x04 \x01(\x08R\x06intact\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n\r_verified_end"`\n\x11RaiseLevelRequest\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level\x125\n\x08postpone\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationR\x08postpone"\xbc\x01\n\x12RaiseLevelResponse\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level\x12@\n\x0elevel_rises_at\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clevelRisesAt\x12N\n\x15level_postponed_until\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x13levelPostponedUntil2\xbe\x1d\n\x0cAdminService\x12N\n\x0bCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n\nListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse"\x03\x90\x02\x01\x12Y\n\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse"\x03\x90\x02\x01\x12_\n\x0fGetClusterStats\x12".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse"\x03\x90\x02\x01\x12Y\n\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse"\x03\x90\x02\x01\x12N\n\x0bUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12V\n\x0cPreviewTopic\x12\x1f.malachi.v1.PreviewTopicRequest\x1a .malachi.v1.PreviewTopicResponse"\x03\x90\x02\x01\x12N\n\x0bDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse"\x03\x90\x02\x01\x12T\n\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12K\n\nPurgeTopic\x12\x1d.malachi.v1.PurgeTopicRequest\x1a\x1e.malachi.v1.PurgeTopicResponse\x12H\n\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n\x0cListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse"\x03\x90\x02\x01\x12e\n\x11ListBlockedRanges\x12$.malachi.v1.ListBlockedRangesRequest\x1a%.malachi.v1.ListBlockedRangesResponse"\x03\x90\x02\x01\x12b\n\x10GetClusterStatus\x12#.malachi.v1.GetClusterStatusRequest\x1a$.malachi.v1.GetClusterStatusResponse"\x03\x90\x02\x01\x12V\n\x0cListPolicies\x12\x1f.malachi.v1.ListPoliciesRequest\x1a .malachi.v1.ListPoliciesResponse"\x03\x90\x02\x01\x12Q\n\x0cCreatePolicy\x12\x1f.malachi.v1.CreatePolicyRequest\x1a .malachi.v1.CreatePolicyResponse\x12\\\n\x0eDescribePolicy\x12!.malachi.v1.DescribePolicyRequest\x1a".malachi.v1.DescribePolicyResponse"\x03\x90\x02\x01\x12Q\n\x0cUpdatePolicy\x12\x1f.malachi.v1.UpdatePolicyRequest\x1a .malachi.v1.UpdatePolicyResponse\x12Q\n\x0cDeletePolicy\x12\x1f.malachi.v1.DeletePolicyRequest\x1a .malachi.v1.DeletePolicyResponse\x12Y\n\rPreviewPolicy\x12 .malachi.v1.PreviewPolicyRequest\x1a!.malachi.v1.PreviewPolicyResponse"\x03\x90\x02\x01\x12W\n\x0eSetBrokerState\x12!.malachi.v1.SetBrokerStateRequest\x1a".malachi.v1.SetBrokerStateResponse\x12N\n\x0bClearFailed\x12\x1e.malachi.v1.ClearFailedRequest\x1a\x1f.malachi.v1.ClearFailedResponse\x12W\n\x0eResolveSegment\x12!.malachi.v1.ResolveSegmentRequest\x1a".malachi.v1.ResolveSegmentResponse\x12K\n\nSplitRange\x12\x1d.malachi.v1.SplitRangeRequest\x1a\x1e.malachi.v1.SplitRangeResponse\x12N\n\x0bMergeRanges\x12\x1e.malachi.v1.MergeRangesRequest\x1a\x1f.malachi.v1.MergeRangesResponse\x12K\n\nRaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12P\n\nListVnodes\x12\x1d.malachi.v1.ListVnodesRequest\x1a\x1e.malachi.v1.ListVnodesResponse"\x03\x90\x02\x01\x12K\n\nSplitVnode\x12\x1d.malachi.v1.SplitVnodeRequest\x1a\x1e.malachi.v1.SplitVnodeResponse\x12E\n\x08AddVnode\x12\x1b.malachi.v1.AddVnodeRequest\x1a\x1c.malachi.v1.AddVnodeResponse\x12]\n\x10CancelVnodeSplit\x12#.malachi.v1.CancelVnodeSplitRequest\x1a$.malachi.v1.CancelVnodeSplitResponse\x12b\n\x10GetTieringStatus\x12#.malachi.v1.GetTieringStatusRequest\x1a$.malachi.v1.GetTieringStatusResponse"\x03\x90\x02\x01\x12]\n\x10SetTieringPaused\x12#.malachi.v1.SetTieringPausedRequest\x1a$.malachi.v1.SetTieringPausedResponse\x12T\n\rReclaimBucket\x12 .malachi.v1.ReclaimBucketRequest\x1a!.malachi.v1.ReclaimBucketResponse\x12K\n\nMoveBucket\x12\x1d.malachi.v1.MoveBucketRequest\x1a\x1e.malachi.v1.MoveBucketResponse\x12K\n\nFlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12T\n\rFlushMetadata\x12 .malachi.v1.FlushMetadataRequest\x1a!.malachi.v1.FlushMetadataResponse\x12Q\n\x0cSweepBuckets\x12\x1f.malachi.v1.SweepBucketsRequest\x1a .malachi.v1.SweepBucketsResponse\x12N\n\x0bPlanRestore\x12\x1e.malachi.v1.PlanRestoreRequest\x1a\x1f.malachi.v1.PlanRestoreResponse\x12Z\n\x0fRestorePolicies\x12".malachi.v1.RestorePoliciesRequest\x1a#.malachi.v1.RestorePoliciesResponse\x12Q\n\x0cRestoreTopic\x12\x1f.malachi.v1.RestoreTopicRequest\x1a .malachi.v1.RestoreTopicResponse\x12K\n\nAdoptTopic\x12\x1d.malachi.v1.AdoptTopicRequest\x1a\x1e.malachi.v1.AdoptTopicResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),

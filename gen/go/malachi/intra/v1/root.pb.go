@@ -2095,8 +2095,10 @@ type UpdatePolicy struct {
 	// From level 23: the limit is off because of `compaction`, and the policy's author has not named it.
 	ImpliesMaxAge   bool `protobuf:"varint,36,opt,name=implies_max_age,json=impliesMaxAge,proto3" json:"implies_max_age,omitempty"`
 	ImpliesMaxBytes bool `protobuf:"varint,37,opt,name=implies_max_bytes,json=impliesMaxBytes,proto3" json:"implies_max_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// From level 24: the change is also held for topics without deletion protection.
+	HoldsAll      bool `protobuf:"varint,38,opt,name=holds_all,json=holdsAll,proto3" json:"holds_all,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -2388,6 +2390,13 @@ func (x *UpdatePolicy) GetImpliesMaxBytes() bool {
 	return false
 }
 
+func (x *UpdatePolicy) GetHoldsAll() bool {
+	if x != nil {
+		return x.HoldsAll
+	}
+	return false
+}
+
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
 type PolicyBound struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2583,7 +2592,9 @@ type HeldChange struct {
 	// The earlier settings are unknown, or the policy did not exist.
 	KeepsAll bool `protobuf:"varint,4,opt,name=keeps_all,json=keepsAll,proto3" json:"keeps_all,omitempty"`
 	// From level 22. If it is set, the entry concerns compacted topics, and has only a version besides.
-	LimitChange   *LimitChange `protobuf:"bytes,5,opt,name=limit_change,json=limitChange,proto3" json:"limit_change,omitempty"`
+	LimitChange *LimitChange `protobuf:"bytes,5,opt,name=limit_change,json=limitChange,proto3" json:"limit_change,omitempty"`
+	// From level 24: as in UpdatePolicy.
+	HoldsAll      bool `protobuf:"varint,6,opt,name=holds_all,json=holdsAll,proto3" json:"holds_all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2651,6 +2662,13 @@ func (x *HeldChange) GetLimitChange() *LimitChange {
 		return x.LimitChange
 	}
 	return nil
+}
+
+func (x *HeldChange) GetHoldsAll() bool {
+	if x != nil {
+		return x.HoldsAll
+	}
+	return false
 }
 
 // A change of a policy's effective retention. The Go type root.limitChange describes the fields.
@@ -3418,7 +3436,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
 	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\rR\x02to\"\x83\x11\n" +
+	"\x02to\x18\x03 \x01(\rR\x02to\"\xa0\x11\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3463,7 +3481,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\vmerge_after\x18# \x01(\v2 .malachi.internal.v1.PolicyBoundR\n" +
 	"mergeAfter\x12&\n" +
 	"\x0fimplies_max_age\x18$ \x01(\bR\rimpliesMaxAge\x12*\n" +
-	"\x11implies_max_bytes\x18% \x01(\bR\x0fimpliesMaxBytesB\x15\n" +
+	"\x11implies_max_bytes\x18% \x01(\bR\x0fimpliesMaxBytes\x12\x1b\n" +
+	"\tholds_all\x18& \x01(\bR\bholdsAllB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3495,14 +3514,15 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12=\n" +
 	"\bsettings\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\bsettings\x123\n" +
-	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"\xda\x01\n" +
+	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"\xf7\x01\n" +
 	"\n" +
 	"HeldChange\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x19\n" +
 	"\bend_time\x18\x02 \x01(\x10R\aendTime\x125\n" +
 	"\x04undo\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\x04undo\x12\x1b\n" +
 	"\tkeeps_all\x18\x04 \x01(\bR\bkeepsAll\x12C\n" +
-	"\flimit_change\x18\x05 \x01(\v2 .malachi.internal.v1.LimitChangeR\vlimitChange\"x\n" +
+	"\flimit_change\x18\x05 \x01(\v2 .malachi.internal.v1.LimitChangeR\vlimitChange\x12\x1b\n" +
+	"\tholds_all\x18\x06 \x01(\bR\bholdsAll\"x\n" +
 	"\vLimitChange\x12\x17\n" +
 	"\ais_size\x18\x01 \x01(\bR\x06isSize\x12\x1c\n" +
 	"\tconfirmed\x18\x02 \x01(\bR\tconfirmed\x12\x16\n" +

@@ -1,0 +1,38 @@
+package compactor
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/tiering/manifest"
+)
+
+// ListTablesBeforeMarkers returns the consumer groups of the Iceberg tables that have yet to apply
+// an erase marker of a topic. t must come from a linearizable read.
+func (s *Service) ListTablesBeforeMarkers(ctx context.Context, t *metadata.Topic) (groups []string, _ error) {
+	if len(t.Compaction.Erasures)+len(t.Compaction.Markers) == 0 {
+		return nil, nil
+	}
+	in, err := s.readInput(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	for _, g := range in.groups {
+		if strings.HasPrefix(g.Name, compaction.TableGroupPrefix) && isBeforeMarker(in.topic, g) {
+			groups = append(groups, g.Name)
+		}
+	}
+	return groups, nil
+}
+
+func isBeforeMarker(t *metadata.Topic, g manifest.GroupPosition) bool {
+	p := plan{topic: t, groups: []manifest.GroupPosition{g}}
+	return slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
+		markers := t.Compaction.ListMarkers(r.ID, r.Start, storage.MaxOffset)
+		return len(markers) > 0 && p.hasGroupBefore(&rangePlan{Range: r}, slices.Max(markers)+1)
+	})
+}
