@@ -11,7 +11,10 @@ import (
 )
 
 // ErrTime is returned by Time for input that does not resemble a time.
-var ErrTime = errors.New("want a time such as 2026-01-31, 2026-01-31T12:00:00Z, yesterday, -15m or Unix seconds")
+var ErrTime = errors.New("want a time such as 2026-01-31T12:00:00Z, yesterday, -15m or Unix seconds")
+
+// ErrNoZone is wrapped by the error of Time for a date that lacks its zone.
+var ErrNoZone = errors.New("it has no time zone")
 
 // Layouts of package time, which reads the names of months in any case.
 var (
@@ -36,8 +39,9 @@ var (
 )
 
 // Time parses a date with an optional time and zone; now, today or yesterday; -15m or 15m ago; or a
-// Unix time in seconds, milliseconds, microseconds or nanoseconds. A leading @ is ignored. The
-// location of now is the default zone.
+// Unix time in seconds, milliseconds, microseconds or nanoseconds. A leading @ is ignored. Today
+// and yesterday are in the location of now. A date needs its zone if the local time differs from
+// UTC, because records show UTC, whereas people mean either.
 func Time(s string, now time.Time) (time.Time, error) {
 	s = strings.TrimSpace(strings.TrimPrefix(normalizeInput(s), "@"))
 	back, ago := strings.CutPrefix(s, "-")
@@ -58,9 +62,11 @@ func Time(s string, now time.Time) (time.Time, error) {
 	if t, ok := parseUnixTime(upper); ok {
 		return t.In(now.Location()), nil
 	}
+	isRelative := false
 	for word, days := range map[string]int{"TODAY": 0, "YESTERDAY": -1} {
 		if rest, ok := strings.CutPrefix(upper, word); ok {
 			upper = now.AddDate(0, 0, days).Format(time.DateOnly) + rest
+			isRelative = true
 		}
 	}
 	upper = month.ReplaceAllString(weekday.ReplaceAllString(upper, ""), "$1")
@@ -71,6 +77,11 @@ func Time(s string, now time.Time) (time.Time, error) {
 	}
 	switch is := parseAllLayouts(upper, dates, now.Location()); len(is) {
 	case 1:
+		// With a zone in the text, the default location makes no difference.
+		if inUTC := parseAllLayouts(upper, dates, time.UTC); !isRelative && !inUTC[0].Equal(is[0]) {
+			return time.Time{}, fmt.Errorf("%w: write %s for UTC, or %s for local time",
+				ErrNoZone, inUTC[0].Format(time.RFC3339Nano), is[0].Format(time.RFC3339Nano))
+		}
 		return is[0], nil
 	case 0:
 		return time.Time{}, ambiguityError(s, parseAllLayouts(upper, ambiguousDates, now.Location()))

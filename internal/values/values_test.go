@@ -1,6 +1,8 @@
 package values
 
 import (
+	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -73,6 +75,15 @@ func TestDuration(t *testing.T) {
 	}
 }
 
+func TestTimeOfTodayNeedsNoZone(t *testing.T) {
+	now := time.Date(2026, 2, 3, 4, 5, 6, 0, time.FixedZone("CET", 3600))
+	for _, in := range []string{"today", "yesterday 14:30", "-15m", "1767225600", "2026-01-31 12:00 UTC"} {
+		if _, err := Time(in, now); err != nil {
+			t.Errorf("%q: got %v, want a time", in, err)
+		}
+	}
+}
+
 func TestTime(t *testing.T) {
 	local := time.FixedZone("CET", 3600)
 	now := time.Date(2026, 2, 3, 4, 5, 6, 0, local)
@@ -103,6 +114,17 @@ func TestTime(t *testing.T) {
 	} {
 		for _, at := range []string{"", "@"} {
 			got, err := Time(at+in, now)
+			if errors.Is(err, ErrNoZone) { // either of the two spellings in the error then works
+				inUTC := strings.Replace(want, "+01:00", "Z", 1)
+				text := fmt.Sprintf("write %s for UTC, or %s for", inUTC, want)
+				if !strings.Contains(err.Error(), text) {
+					t.Errorf("%q: got %v, want %q", at+in, err, text)
+				}
+				if got, err = Time(at+in, now.UTC()); err != nil || got.Format(time.RFC3339Nano) != inUTC {
+					t.Errorf("%q in UTC: got %v, %v; want %s", at+in, got, err, inUTC)
+				}
+				got, err = Time(want, now)
+			}
 			if err != nil || got.Format(time.RFC3339Nano) != want {
 				t.Errorf("%q: got %v, %v; want %s", at+in, got.Format(time.RFC3339Nano), err, want)
 			}
@@ -112,8 +134,8 @@ func TestTime(t *testing.T) {
 		"01/02/2026": "2026-01-02 or 2026-02-01", "01/02/2026 12:00": "2026-01-02T12:00:00 or 2026-02-01T12:00:00",
 		"31/01/26": "2026-01-31", "31 jan 26": "2026-01-31", "26-01-31": "2026-01-31",
 		"2099": "2099-01-01", "2026-01": "2026-01-01", "Jan 2026": "2026-01-01", "202601": "2026-01-01",
-		"31012026": "2026-01-31",
-		"":         "such as", "@": "such as", "-": "with its unit", "-15": "with its unit",
+		"31012026": "2026-01-31", "2026-01-31": "no time zone", "2026-01-31T12:00:00": "no time zone",
+		"": "such as", "@": "such as", "-": "with its unit", "-15": "with its unit",
 		"5M ago": "minutes or months", "2026-02-30": "such as", "2026-01-31T25:00:00Z": "such as",
 		"99999999999999999999": "such as", "12345": "such as", "--15m": "with its unit",
 		"2026-01-31 12:00 PST": "such as", "earlist": "such as", "1,767,225,600": "such as", "ago": "such as",

@@ -3,6 +3,7 @@ package provider
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -65,7 +66,7 @@ func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Optional:      true,
 				Computed:      true,
 				PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()},
-				Validators:    []validator.String{rule(func(s string) error { _, err := parseStart(s); return err })},
+				Validators:    []validator.String{rule(validateStart)},
 				Description: "Start position: `earliest` (the default), `latest`, " +
 					"or a time such as `2026-01-31T12:00:00Z`. " +
 					"A change resets the group, and requires stopped consumers. " +
@@ -91,6 +92,15 @@ func parseStart(s string) (client.Start, error) {
 		return client.Start{}, fmt.Errorf("start %q: %w; or earliest or latest", s, err)
 	}
 	return client.At(t), nil
+}
+
+// validateStart lets a time without a zone pass until it is used. An existing group could not get
+// another spelling without being reset.
+func validateStart(s string) error {
+	if _, err := parseStart(s); !errors.Is(err, values.ErrNoZone) {
+		return err
+	}
+	return nil
 }
 
 // ModifyPlan implements resource.ResourceWithModifyPlan.
@@ -132,6 +142,9 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 }
 
 func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagnostics) {
+	if _, err := parseStart(m.Start.ValueString()); errors.Is(err, values.ErrNoZone) {
+		diags.AddAttributeError(path.Root("start"), errorText(err), "")
+	}
 	if g.cluster.isManaged("group", m.Topic.ValueString(), m.Group.ValueString()) {
 		return
 	}

@@ -89,7 +89,7 @@ func (p *checker) checkListOrder(ctx context.Context) (string, error) {
 		return "", fault("listings are not sorted by key, so a restore could miss objects: use another store " +
 			"(on AWS, a general purpose bucket instead of a directory bucket)")
 	case !slices.Equal(got, want):
-		return "", warn("not checked, because a listing omits new objects: run this again")
+		return "", skipBecause("a listing omits new objects: run this again")
 	}
 	for i, after := range slices.Concat([]string{""}, want) {
 		page, err := p.b.List(ctx, prefix, after, 1)
@@ -171,7 +171,7 @@ func (p *checker) expectOverwriteRejected(
 	case errors.Is(back, objectstore.ErrCorrupt):
 		return fault("the store rejects a conditional put but still overwrites the object: do not use it")
 	case back == nil && inconclusive(err):
-		return warn("not checked, because the store gave no definite response to a conditional write: "+
+		return skipBecause("the store gave no definite response to a conditional write: "+
 			"run this again (%s)", rootCause(err))
 	}
 	return back
@@ -288,7 +288,7 @@ func (p *checker) checkClock(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if info.Modified.IsZero() {
-		return "", warn("not checked, because the store reports no modification times: compare the clocks manually")
+		return "", skipBecause("the store reports no modification times: compare the clocks manually")
 	}
 	skew, direction := p.from.Sub(info.Modified), "behind"
 	if ahead := info.Modified.Sub(p.to); ahead > skew {
@@ -305,7 +305,7 @@ func (p *checker) checkClock(ctx context.Context) (string, error) {
 func checkLifecycle(r objectstore.Rules, err error) (string, error) {
 	switch {
 	case err != nil:
-		return "", warn("not checked, because the rules cannot be read: %s, "+
+		return "", skipBecause("the rules cannot be read: %s, "+
 			"or check manually that no rule deletes or archives objects (%s)",
 			adviceOr(err, "allow s3:GetLifecycleConfiguration"), rootCause(err))
 	case len(r.Expire) > 0:
@@ -322,7 +322,7 @@ func checkLifecycle(r objectstore.Rules, err error) (string, error) {
 func (p *checker) checkVersioning(ctx context.Context, r objectstore.Rules) (string, error) {
 	switch versioned, err := objectstore.IsVersioned(ctx, p.b); {
 	case err != nil:
-		return "", warn("not checked, because the setting cannot be read: %s, "+
+		return "", skipBecause("the setting cannot be read: %s, "+
 			"or check manually that deleted objects are not kept indefinitely (%s)",
 			adviceOr(err, "allow s3:GetBucketVersioning"), rootCause(err))
 	case versioned && !r.ExpiresNoncurrent:

@@ -33,6 +33,8 @@ type Finding struct {
 	Check string `json:"check"`
 	Level Level  `json:"level"`
 	Text  string `json:"text"`
+	// NotChecked marks the warning about a requirement that the store may or may not meet.
+	NotChecked bool `json:"notChecked,omitempty"`
 }
 
 // checkTimeout limits each check.
@@ -114,15 +116,23 @@ func newChecker(b objectstore.Bucket) *checker {
 type findingError struct {
 	level Level
 	text  string
+	// notChecked is as in Finding.
+	notChecked bool
 }
 
 func (c findingError) Error() string { return c.text }
 
 func fault(format string, args ...any) error {
-	return findingError{Fault, fmt.Sprintf(format, args...)}
+	return findingError{level: Fault, text: fmt.Sprintf(format, args...)}
 }
+
 func warn(format string, args ...any) error {
-	return findingError{Warning, fmt.Sprintf(format, args...)}
+	return findingError{level: Warning, text: fmt.Sprintf(format, args...)}
+}
+
+// skipBecause reports why a requirement could not be checked.
+func skipBecause(format string, args ...any) error {
+	return findingError{level: Warning, text: "not checked, because " + fmt.Sprintf(format, args...), notChecked: true}
 }
 
 func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
@@ -135,9 +145,9 @@ func (p *checker) runCheck(ctx context.Context, name string, do func(context.Con
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()
 	text, err := do(ctx)
-	f := Finding{name, OK, text}
+	f := Finding{Check: name, Level: OK, Text: text}
 	if c, ok := errors.AsType[findingError](err); ok {
-		f.Level, f.Text = c.level, c.text
+		f.Level, f.Text, f.NotChecked = c.level, c.text, c.notChecked
 	} else if err != nil {
 		f.Level, f.Text = Fault, Explain(err)
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
@@ -82,7 +83,7 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 	small := buf.Len() < largeRequestBytes
 	if hasRecords, err := c.decodeRecords(buf.Bytes(), msg); hasRecords {
 		// protojson explains the faults of a small request, with their line and column.
-		if err == nil || !small || mayHoldJSON(buf.Bytes()) {
+		if err == nil || !small || mayHoldJSON(buf.Bytes()) || errors.Is(err, ErrNullValue) {
 			return err
 		}
 	}
@@ -351,6 +352,9 @@ func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
 	if err := c.UnmarshalOptions.Unmarshal(text, r); err != nil {
 		return nil, err
 	}
+	if r.Value == nil && !r.Tombstone && hasNullValue(text) {
+		return nil, ErrNullValue
+	}
 	put := func(p *v1.Payload) {
 		if j, ok := p.GetForm().(*v1.Payload_Json); ok && len(payloads) > 0 { // without payloads, nothing was replaced
 			p.Form = &v1.Payload_Data{Data: payloads[int(j.Json.GetNumberValue())]}
@@ -362,6 +366,18 @@ func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
 		put(h.GetValue())
 	}
 	return r, nil
+}
+
+// ErrNullValue refuses "value":null. In Protobuf's JSON, that is an empty value, whereas users of
+// Kafka mean a tombstone.
+var ErrNullValue = errors.New(`"value":null is ambiguous: write "tombstone":true to delete the key, ` +
+	`or "value":{"text":""} for an empty value`)
+
+func hasNullValue(record []byte) bool {
+	var members struct {
+		Value jsontext.Value `json:"value"`
+	}
+	return json.Unmarshal(record, &members) == nil && members.Value.Kind() == jsontext.KindNull
 }
 
 // extractJSONPayloads replaces each "json" field of a record with an index into payloads. A small

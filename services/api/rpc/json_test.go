@@ -3,6 +3,7 @@ package rpc
 import (
 	"bytes"
 	"encoding/json/jsontext"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -31,6 +32,25 @@ func storeJSONPayloads(r *v1.Record) (err error) {
 	return err
 }
 
+func TestNullValueIsRefusedUnlessTheRecordIsATombstone(t *testing.T) {
+	for record, want := range map[string]error{
+		`{"key":{"text":"k"},"value":null}`: ErrNullValue, `{"v\u0061lue": null, "tombstone":false}`: ErrNullValue,
+		`{"value":null,"tombstone":true}`: nil, `{"value":{"json":null}}`: nil, `{"key":{"text":"k"}}`: nil,
+		`{"headers":[{"key":"h","value":null,"null":true}]}`: nil,
+	} {
+		write := `{"topic":"t","records":[` + record + `]}`
+		for text, request := range map[string]any{
+			write: &v1.ProduceRequest{}, write + " ": &v1.ProduceIfRequest{},
+			`{"writes":[` + write + `]}`: &v1.TransactRequest{},
+		} {
+			err := newJSONCodec(nil).UnmarshalRead(t.Context(), strings.NewReader(text), request)
+			if !errors.Is(err, want) {
+				t.Errorf("%s: got %v, want %v", text, err, want)
+			}
+		}
+	}
+}
+
 func FuzzRecordsAreReadAsByProtojson(f *testing.F) {
 	for _, record := range []string{
 		`{}`, `null`, `[]`, `{"key":null}`, `{"key":{}}`, `{"key":{"text":null}}`, `{"k\u0065y":{"text":"a"}}`,
@@ -57,7 +77,7 @@ func FuzzRecordsAreReadAsByProtojson(f *testing.F) {
 		}
 		// A json payload has its own limits, and protojson accepts some invalid numbers.
 		isStricter := strings.Contains(fmt.Sprint(gotErr), "json payload") || !jsontext.Value(text).IsValid()
-		if gotErr != nil && isStricter {
+		if gotErr != nil && (isStricter || errors.Is(gotErr, ErrNullValue)) {
 			return
 		}
 		if (gotErr == nil) != (wantErr == nil) || (gotErr == nil && !proto.Equal(&got, &want)) {

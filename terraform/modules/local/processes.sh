@@ -32,6 +32,9 @@ await() {
   done
 }
 
+# bucket_works: exit code 7 only means that the server has no lifecycle rules to check.
+bucket_works() { "$MALACHI" doctor bucket "$bucket" || [ $? = 7 ]; }
+
 # servers: starts a broker for each line of CONFIGS.
 servers() {
   # The provider's variables, such as MALACHI_TLS_CA, must not configure the brokers.
@@ -55,7 +58,7 @@ start() {
     export ROOT_ACCESS_KEY=malachi-dev ROOT_SECRET_KEY=malachi-dev-secret AWS_ACCESS_KEY_ID=malachi-dev AWS_SECRET_ACCESS_KEY=malachi-dev-secret
     bucket="s3://malachi?path_style=true&endpoint=http://$S3"
     background s3 "$VERSITYGW" --port "$S3" --quiet --keep-alive --region us-east-1 posix "$FOLDER/buckets"
-    await s3 "$MALACHI" doctor bucket "$bucket"
+    await s3 bucket_works
   fi
   rm -f "$FOLDER/ready.json"
   if [ -n "$CONFIGS" ]; then

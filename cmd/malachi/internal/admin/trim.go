@@ -59,7 +59,7 @@ or --yes.
 --before deletes the records that were appended before a time, and --all those
 that exist when the trim begins. Consumers that had not read them get a gap.
 A segment's space is freed when all of its records are deleted.`,
-		Example: `  malachi topic trim orders --before 2026-01-01 --dry-run
+		Example: `  malachi topic trim orders --before 2026-01-01T00:00Z --dry-run
   malachi topic trim orders --before -30d
   malachi topic trim orders --all --yes`,
 		Args:              flags.OneArg("topic"),

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -29,7 +30,8 @@ func NewDoctor(std terminal.Streams, buckets bucketurl.Opener) *cobra.Command {
 the brokers in "join", and the bucket. It is safe to run next to a running
 broker, and then also checks its readiness.
 
-Exit code 8 means that a check failed.`
+Exit code 8 means that a check failed, and 7 that a requirement of the bucket
+could not be checked.`
 	cmd.Example = "  malachi doctor --config /etc/malachi/server.yaml\n  malachi doctor --data /var/lib/malachi"
 	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "the broker's configuration `FILE`")
 	cmd.Flags().Var(flags.Path(&data, ""), "data", "data directory `DIR`, instead of --config")
@@ -63,13 +65,12 @@ func newDoctorBucket(
 deletes, checksums, clock and lifecycle rules. Run it with the brokers'
 credentials; no broker is needed. It writes and removes about 5 MiB.
 
-Exit code 8 means that a check failed. If lifecycle rules or versioning cannot
-be read, that is a warning, or a failure with --strict.`,
+Exit code 8 means that a check failed. 7 means that a requirement could not be
+checked, as when the lifecycle rules cannot be read.`,
 		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n" +
 			"  malachi doctor bucket dir:/mnt/backup",
 		Args: flags.OneArg("bucket's URL"),
 	}
-	strict := cmd.Flags().Bool("strict", false, "treat warnings, such as a point that was not checked, as faults")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		target, err := bucketurl.Parse(args[0])
@@ -84,11 +85,6 @@ be read, that is a warning, or a failure with --strict.`,
 		found, err := examine(cmd.Context(), args[0])
 		if err != nil {
 			return err
-		}
-		for i := range found {
-			if *strict && found[i].Level == doctor.Warning {
-				found[i].Level = doctor.Fault
-			}
 		}
 		if err := showFindings(std, out.Value, target.String(), found); err != nil {
 			return err
@@ -156,13 +152,20 @@ func showFindings(std terminal.Streams, format, url string, found []doctor.Findi
 // failOnFaults returns exit.ErrCheck if any finding is a fault.
 func failOnFaults(what string, found []doctor.Finding) error {
 	faults := 0
+	var unchecked []string
 	for _, f := range found {
 		if f.Level == doctor.Fault {
 			faults++
+		} else if f.NotChecked {
+			unchecked = append(unchecked, f.Check)
 		}
 	}
-	if faults == 0 {
-		return nil
+	switch {
+	case faults > 0:
+		return fmt.Errorf("%s (faults: %d): %w", what, faults, exit.ErrCheck)
+	case len(unchecked) > 0:
+		return fmt.Errorf("no check has failed, but some could not be made (%s): %w",
+			strings.Join(unchecked, ", "), exit.ErrPartly)
 	}
-	return fmt.Errorf("%s (faults: %d): %w", what, faults, exit.ErrCheck)
+	return nil
 }

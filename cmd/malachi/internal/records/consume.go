@@ -57,8 +57,8 @@ Consumers with the same --group share the topic's ranges. Records are committed
 after they are printed, so a crash can repeat the last ones. Without a group,
 the last line on stderr has the cursor from which to resume.
 
-Exit code 7 means an interrupt before the requested end, and 8 that damaged
-batches were skipped.`
+Exit code 7 means an interrupt before the requested end. 8 means that damaged
+batches were skipped, or with --cursor-file that there was a gap.`
 
 func newConsume(std terminal.Streams) *cobra.Command {
 	f := consumeFlags{merge: flags.NewChoice("", "time", "arrival")}
@@ -246,9 +246,12 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		return werr // do not report a cursor past unwritten records
 	}
 	template.report.Finish()
-	damaged := 0
+	damaged, gaps := 0, 0
 	for _, r := range readers {
 		n, damaged = n+r.n, damaged+r.damaged
+		if f.cursorFile != "" { // the runs together are meant to have every record
+			gaps += r.gaps
+		}
 		if f.group != "" {
 			if r.n > 0 || err == nil {
 				r.reportGroupProgress(f.group, err != nil && ctx.Err() == nil)
@@ -268,10 +271,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	case err != nil:
 		return explainReadError(ctx, s, "consume", err)
 	}
-	if damaged > 0 {
-		return fmt.Errorf("damaged batches were skipped: %d: %w", damaged, exit.ErrCheck)
-	}
-	return nil
+	return failIfSkipped(damaged, gaps)
 }
 
 // sortOutput redirects the records of a reader into sorted, for --merge.

@@ -52,7 +52,8 @@ from TO-TOPIC are sent back without their dead-letter headers, and those of
 other topics are skipped. Use --cursor-file to send each of them once.
 
 The last line on stderr has the count and the cursor. Exit code 7 means that
-only some records were copied.`,
+only some records were copied. 8 means that the copy has finished, but that the
+source had a gap or a damaged batch.`,
 		Example: `  malachi copy orders orders-test
   malachi copy orders orders --to-server https://other:4040 \
     --cursor-file orders.cursor --follow
@@ -166,10 +167,7 @@ func copyTopic(
 	default:
 		return incompleteError(stored, text, explainReadError(ctx, source, "copy", err))
 	}
-	if n := readers[0].damaged; n > 0 {
-		return fmt.Errorf("damaged batches were skipped: %d: %w", n, exit.ErrCheck)
-	}
-	return nil
+	return failIfSkipped(readers[0].damaged, readers[0].gaps)
 }
 
 // newComparer returns nil if schemas are not compared.

@@ -3,7 +3,6 @@ package records
 import (
 	"bytes"
 	"cmp"
-	"encoding/json"
 	"errors"
 	"io"
 	"slices"
@@ -31,7 +30,6 @@ type input struct {
 	template  client.Record  // key, headers and partition of all records
 	schemas   *schemaEncoder // may be nil
 
-	hasNullValue bool // a JSON record had "value":null
 }
 
 // errBlank marks a line that is ignored.
@@ -132,6 +130,9 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 			m, err = rpc.ParseRecord(plain)
 		}
 	}
+	if errors.Is(err, rpc.ErrNullValue) {
+		return client.Record{}, exit.AsUsage(err)
+	}
 	if err == nil {
 		b, err = rpc.RecordFrom(m, storage.Time(time.Now().UnixNano()))
 	}
@@ -141,10 +142,6 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	r := client.Record{
 		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
 		Tombstone: b.Tombstone, ToPartition: cmp.Or(m.ToPartition, in.template.ToPartition),
-	}
-	if b.Value == nil && !b.Tombstone && !in.hasNullValue {
-		var fields map[string]json.RawMessage
-		in.hasNullValue = json.Unmarshal(line, &fields) == nil && string(fields["value"]) == "null"
 	}
 	for _, h := range b.Headers {
 		header := client.Header{Key: string(h.Key), Value: append([]byte{}, h.Value...)}

@@ -292,7 +292,6 @@ type job struct {
 	lines        lineReader
 	skip         bool // skip invalid lines
 	warned       bool // of a line that is not UTF-8
-	warnedOfNull bool
 	warnedOfZone bool
 	resolvesKey  bool // --tombstone deletes every encoding
 	sawTombstone bool // with a plain key
@@ -383,7 +382,6 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 		}
 		if err == nil {
 			j.warnOfEncoding(line)
-			j.warnOfNull()
 			j.warnOfZone(r.Time)
 			j.warnOfZone(j.input.schemas.findAssumedUTC())
 			j.warnOfExactTombstone(ctx, &r)
@@ -428,15 +426,6 @@ func (j *job) warnOfEncoding(line []byte) {
 	j.warned = true
 	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s",
 		j.lines.Line(), textinput.NotUTF8)
-}
-
-// warnOfNull reports the first null value, which Kafka's users take for a tombstone.
-func (j *job) warnOfNull() {
-	if j.input.hasNullValue && !j.warnedOfNull {
-		j.warnedOfNull = true
-		terminal.Say(j.stderr, `malachi: warning: line %d: "value":null is stored as an empty value; `+
-			`to delete the key, write "tombstone":true`, j.lines.Line())
-	}
 }
 
 // warnOfZone reports the first timestamp that would mean another time in a flag.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"regexp"
 	"time"
 
@@ -41,6 +42,7 @@ type reader struct {
 	decoder  *codec.Decoder // nil without --decode
 	n        int64          // records that were written
 	damaged  int
+	gaps     int
 	saved    string // the cursor that was saved last, at savedAt
 	savedAt  time.Time
 	record   client.Record // reused, as is line, to avoid an allocation per record
@@ -78,7 +80,10 @@ func readTopics(ctx context.Context, topics []string, template reader, from *cur
 	for _, topic := range topics {
 		r := template.forTopic(ctx, topic)
 		r.config.From = from.startPosition(topic, template.config.From)
-		r.config.OnGap = func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g)) }
+		r.config.OnGap = func(g client.Gap) {
+			r.gaps++
+			terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g))
+		}
 		if r.last > 0 && r.config.From == client.Earliest() { // a saved cursor takes precedence
 			if err := r.seekLast(ctx); err != nil {
 				return nil, err
@@ -214,6 +219,17 @@ func (r *reader) saveCursor() error {
 	}
 	r.saved, r.savedAt = r.consumer.Cursor(), time.Now()
 	return r.cursors.save(r.topic, r.saved)
+}
+
+// failIfSkipped returns the error of a command that has finished without some of the records.
+func failIfSkipped(damaged, gaps int) error {
+	switch {
+	case damaged > 0:
+		return fmt.Errorf("damaged batches were skipped: %d: %w", damaged, exit.ErrCheck)
+	case gaps > 0:
+		return fmt.Errorf("the output lacks the records of %s: %w", terminal.Count(gaps, "gap"), exit.ErrCheck)
+	}
+	return nil
 }
 
 // explainReadError adds advice to API errors and interrupts, and returns local errors unchanged.

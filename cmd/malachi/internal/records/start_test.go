@@ -20,7 +20,6 @@ func TestParseStart(t *testing.T) {
 		"latest":                client.Latest(),
 		"-15m":                  client.At(now.Add(-15 * time.Minute)),
 		"yesterday":             client.At(time.Date(2026, 2, 2, 0, 0, 0, 0, now.Location())),
-		"@2026-01-31":           client.At(time.Date(2026, 1, 31, 0, 0, 0, 0, now.Location())),
 		"@2026-01-31T12:00:00Z": client.At(time.Date(2026, 1, 31, 12, 0, 0, 0, time.UTC)),
 		"2026-01-31T12:00:00Z":  client.At(time.Date(2026, 1, 31, 12, 0, 0, 0, time.UTC)),
 		"@1767225600":           client.At(time.Unix(1767225600, 0)),
@@ -34,7 +33,7 @@ func TestParseStart(t *testing.T) {
 	}
 	for in, want := range map[string]string{
 		"": "PARTITION@OFFSET or a cursor", "earlist": "did you mean earliest?", "-15": "with its unit",
-		"@2099": "2099-01-01", "2026-01-31T25:00:00Z": "such as",
+		"@2099": "2099-01-01", "2026-01-31T25:00:00Z": "such as", "2026-01-31": "no time zone",
 	} {
 		if _, err := parseStart(in, now); exit.Code(err) != exit.WrongUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", in, err, want)
@@ -45,8 +44,7 @@ func TestParseStart(t *testing.T) {
 func TestParsedTimeIsReported(t *testing.T) {
 	now := time.Date(2026, 2, 3, 4, 5, 6, 0, time.FixedZone("CET", 3600))
 	for in, want := range map[string]string{
-		"2026-01-31": "malachi: --from 2026-01-31: using append time 2026-01-31T00:00:00+01:00 " +
-			"(local time)\n",
+		"today":                "malachi: --from today: using append time 2026-02-03T00:00:00+01:00 (local time)\n",
 		"2026-01-31T12:00:00Z": "malachi: --from 2026-01-31T12:00:00Z: using append time 2026-01-31T12:00:00Z\n",
 		"earliest":             "",
 	} {

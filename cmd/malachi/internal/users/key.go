@@ -153,9 +153,12 @@ func parseExpiry(text string, now time.Time) (*timestamppb.Timestamp, error) {
 	if err != nil {
 		at, err = values.Time(text, now)
 	}
+	if errors.Is(err, values.ErrNoZone) {
+		return nil, exit.Usage("--expires %q: %w", text, err)
+	}
 	if err != nil || !at.After(now) {
 		return nil, exit.Usage("--expires %q: want a duration such as 90d, a future time such as %s, or never",
-			text, now.AddDate(1, 0, 0).Format(time.DateOnly))
+			text, now.AddDate(1, 0, 0).Format(time.RFC3339))
 	}
 	return timestamppb.New(at.Add(time.Second - 1).Truncate(time.Second)), nil
 }
