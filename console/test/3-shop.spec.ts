@@ -217,6 +217,16 @@ test("a policy change is previewed before it deletes anything", async ({ ui, pag
   await expect(ui.fact("Deleted")).toHaveText(/[1-9].* KiB/);
   await expect(ui.rows("effects")).toHaveText([/^audit\.events/, /^shop\.inventory/, /^web\.clicks/]);
   await ui.inspect("policy-preview");
+
+  // The confirmation does not cover a topic that has got the policy since the preview.
+  await cluster.admin.createTopic({ name: "latecomer", policy: "week" });
+  await ui.dialog.getByLabel("to confirm").fill("week");
+  await ui.button("Apply").click();
+  await expect(ui.dialog).toContainText("changed since the preview");
+  await expect(ui.rows("reductions").filter({ hasText: "latecomer" })).toHaveCount(1);
+  await cluster.admin.deleteTopic({ name: "latecomer", flushTimeout: {} });
+  await ui.button("Apply").click();
+  await expect(ui.rows("reductions").filter({ hasText: "latecomer" })).toHaveCount(0);
   await ui.confirm("week", "Apply");
   await expect(row("retention_max_bytes")).toContainText("0Bset here");
   const { settings } = (await cluster.admin.describePolicy({ name: "week" })).policy ?? {};
