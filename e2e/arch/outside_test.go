@@ -64,7 +64,7 @@ var allowedOutside = map[string]string{
 	// The check of a configuration against the real machine, which starts no broker.
 	"services/broker/config/check.go": "machine.OSDisks net.ListenConfig os.Stat vfs.NewOS",
 	// The marker of the folder from which a development broker's folder was copied.
-	"services/broker/config/devbucket.go": "vfs.NewOS",
+	"services/broker/config/devbucket.go": "os.Stat vfs.NewOS",
 }
 
 // findWaysOutside returns the sorted names in a file that bypass broker.Deps. If src is nil, it

@@ -234,7 +234,9 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	if err := b.openDataDir(); err != nil {
 		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, explainStoreDamage(b.explainDiskFull(err)))
 	}
-	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane, b.openLevelRaise} {
+	for _, step := range []func(context.Context) error{
+		b.bootstrapOrJoin, b.openControlPlane, b.recordDevPath, b.openLevelRaise,
+	} {
 		if err := step(ctx); err != nil {
 			return nil, b.explainDecommission(ctx, explainRaftDamage(b.fs, b.self, b.explainDiskFull(err)))
 		}

@@ -67,6 +67,9 @@ type Marker struct {
 	RaftDir      string `json:"raft_dir,omitempty"`
 	RaftFloor    string `json:"raft_floor,omitempty"`
 	JournalFloor uint64 `json:"journal_floor,omitempty"`
+	// DevPath is the absolute path at which a development broker last ran on this directory. A copy
+	// of the directory finds its original there.
+	DevPath string `json:"dev_path,omitempty"`
 	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery
 	// run on this directory.
 	GivenUp string `json:"given_up,omitempty"`

@@ -2,6 +2,7 @@ package config
 
 import (
 	"net/url"
+	"os"
 	"path/filepath"
 
 	"github.com/malachilog/malachi/storage"
@@ -26,11 +27,28 @@ func (c Config) IsBucketOfOriginal(bucket string, cluster storage.ClusterID) boo
 	if filepath.Base(other.Path) != filepath.Base(own.Path) { // another bucket in that folder
 		return false
 	}
-	fs, err := vfs.NewOS(filepath.Join(other.Path, relative))
-	if err != nil {
+	marker, ok := readMarker(filepath.Join(other.Path, relative))
+	return ok && marker.Cluster == cluster.String()
+}
+
+// IsCopy reports whether Data, which has the marker own, is a copy of a development broker's
+// directory that is still in its place. It only reads.
+func (c Config) IsCopy(own datadir.Marker) bool {
+	here, hereErr := os.Stat(c.Data)
+	there, thereErr := os.Stat(own.DevPath)
+	if hereErr != nil || thereErr != nil || os.SameFile(here, there) {
 		return false
+	}
+	original, ok := readMarker(own.DevPath)
+	return ok && original.Broker == own.Broker
+}
+
+func readMarker(dir string) (_ datadir.Marker, ok bool) {
+	fs, err := vfs.NewOS(dir)
+	if err != nil {
+		return datadir.Marker{}, false
 	}
 	marker, err := datadir.ReadMarker(fs)
 	_ = fs.Close() // nothing was written
-	return err == nil && marker.Cluster == cluster.String()
+	return marker, err == nil
 }

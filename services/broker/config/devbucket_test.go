@@ -52,3 +52,27 @@ func TestOnlyTheOriginalsOwnBucketIsRecognized(t *testing.T) {
 		}
 	}
 }
+
+func TestCopyIsRecognizedWhileItsOriginalIsInPlace(t *testing.T) {
+	root := t.TempDir()
+	original, copied := filepath.Join(root, "original"), filepath.Join(root, "copy")
+	createDataDir(t, original, storage.ClusterID{1})
+	marker, _ := readMarker(original)
+	marker.DevPath = original
+	link := filepath.Join(root, "link")
+	if err := errors.Join(os.CopyFS(copied, os.DirFS(original)), os.Symlink(original, link)); err != nil {
+		t.Fatal(err)
+	}
+	for data, want := range map[string]bool{original: false, link: false, copied: true} {
+		if got := (Config{Data: data}).IsCopy(marker); got != want {
+			t.Errorf("%s: got %t, want %t", data, got, want)
+		}
+	}
+	if err := os.RemoveAll(original); err != nil {
+		t.Fatal(err)
+	}
+	createDataDir(t, original, storage.ClusterID{2})
+	if (Config{Data: copied}).IsCopy(marker) {
+		t.Error("another broker in the former place counts as the original")
+	}
+}
