@@ -2,7 +2,6 @@ package produce
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -227,8 +226,7 @@ func (j *job) finish(ctx context.Context) ([]Result, error) {
 // report returns the results of a finished call.
 func (j *job) report(ctx context.Context) ([]Result, error) {
 	s, t, req := j.s, j.topic, j.req
-	missed, err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes)
-	if err != nil {
+	if err := s.deleteInherited(ctx, j.ticket, t.UID, req, j.call.writes); err != nil {
 		return nil, err
 	}
 	results, err := s.collectResults(t.UID, j.call.writes, j.call.strict, j.began)
@@ -237,7 +235,7 @@ func (j *job) report(ctx context.Context) ([]Result, error) {
 		results[0].NextSequence = s.suggestSequence(t, j.ticket.Zone(), deriveID(req.scope+req.Producer), req.Sequence)
 	}
 	if len(results) > 0 {
-		results[0].Warning = cmp.Or(missed, j.warning)
+		results[0].Warning = j.warning
 	}
 	return results, err
 }

@@ -22,49 +22,56 @@ const maxShadowsInFlight = 256
 // consumers, who need none: they read that value before the home.
 //
 // It runs once the tombstones are stored, because a refused one must delete nothing. A retry after
-// an error finds the shadow tombstones that are missing. It returns a warning, or "".
+// an error finds the shadow tombstones that are missing.
 func (s *Service) deleteInherited(
 	ctx context.Context, ticket *admission.Ticket, uid storage.TopicUID, req *Request, writes []*write,
-) (warning string, _ error) {
+) error {
 	if !slices.ContainsFunc(writes, func(w *write) bool { return w.mayDelete }) {
-		return "", nil
+		return nil
 	}
 	t, _ := s.deps.Topics.CachedActiveTopic(uid) // it has the ranges that took the writes, or is deleted
 	if t == nil || !t.IsRepartitioned() {
-		return "", nil
+		return nil
 	}
 	deleted, notAtHome := listStoredTombstones(req, writes)
 	if len(deleted) == 0 {
-		return "", nil
+		return nil
 	}
-	query := holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime, NotAtHome: notAtHome}
+	var keys [][]byte
 	for key, appended := range deleted {
 		if appended == 0 { // a conditional append has found it as the key's last record, so no value follows it
 			deleted[key] = storage.Time(s.deps.Now().UnixNano())
 		}
-		query.Keys = append(query.Keys, []byte(key))
+		keys = append(keys, []byte(key))
 	}
-	policy, _ := s.deps.Cluster.CachedState().PolicyOf(t)
-	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
-	// A failed search has still read these bytes.
-	ticket.Charge(found.Scanned)
+	found, err := s.findInherited(ctx, ticket, t, keys, notAtHome)
 	if err != nil {
-		return "", wrapShadowError(err)
-	}
-	if !found.Complete {
-		warning = fmt.Sprintf("the records of topic %s from before its partitions were added could not be searched "+
-			"within %s, so Kafka consumers may keep a deleted key until the topic is compacted: set key_index in the "+
-			"topic's policy, and delete the key again", t.Name, maxSearchTime)
-		s.warn(ctx, t, warning)
+		return wrapShadowError(err)
 	}
 	shadows, err := buildShadows(t, found, deleted)
 	if err == nil {
 		err = s.appendShadows(ctx, t, shadows, req.isStrict())
 	}
 	if err != nil {
-		return "", wrapShadowError(err)
+		return wrapShadowError(err)
 	}
-	return warning, nil
+	return nil
+}
+
+// findInherited fails unless its search is complete, because Kafka consumers would keep a value
+// that it has missed.
+func (s *Service) findInherited(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, keys [][]byte, notAtHome map[string]bool,
+) (holders.Inherited, error) {
+	query := holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime, NotAtHome: notAtHome}
+	policy, _ := s.deps.Cluster.CachedState().PolicyOf(t)
+	found, err := s.holders.FindInherited(ctx, t, query, policy.KeyIndex)
+	// A failed search has still read these bytes.
+	ticket.Charge(found.Scanned)
+	if err == nil && !found.Complete {
+		err = s.refuseTombstones(t, found.IsDamaged)
+	}
+	return found, err
 }
 
 func wrapShadowError(err error) error {

@@ -140,17 +140,14 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 }
 
 func TestUnfinishedSearchLeavesNoKeyBehind(t *testing.T) {
-	n, _, err := endlessTopic{}.deleteKey(t)
-	if err == nil || !strings.Contains(err.Error(), "update t --partitioner xxhash") || n > 0 {
-		t.Errorf("with keys outside their homes, %d batches were appended: %v", n, err)
-	}
-}
-
-func TestUnfinishedSearchOtherwiseWarnsAndGuessesNoShadow(t *testing.T) {
-	for _, e := range []endlessTopic{{inHistory: true}, {damaged: true}, {named: true}} {
-		n, res, err := e.deleteKey(t)
-		if err != nil || n != 1 || !strings.Contains(res.GetResults()[0].GetWarning(), "could not be searched") {
-			t.Errorf("%+v: %d batches were appended: %v, %v", e, n, res, err)
+	for e, want := range map[endlessTopic]string{
+		{}:                "turn on the topic's key index",
+		{named: true}:     "turn on the topic's key index",
+		{inHistory: true}: "turn on the topic's key index",
+		{damaged: true}:   "segment resolve",
+	} {
+		if n, _, err := e.deleteKey(t); err == nil || !strings.Contains(err.Error(), want) || n > 0 {
+			t.Errorf("%+v: %d batches were appended: %v; want none, and %q", e, n, err, want)
 		}
 	}
 }

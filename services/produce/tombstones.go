@@ -38,29 +38,37 @@ func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.
 	if now.UID != t.UID || now.Partitions.Layout() != t.Partitions.Layout() {
 		return holders.Found{}, ErrConverted
 	}
-	q.HasMisplacedKeys = s.observe(now).HasMisplacedKeys()
+	q.HasMisplacedKeys = s.observe(now).HasMisplacedKeys() || now.IsRepartitioned() ||
+		now.Partitions.PartitionerChanged
 	return s.holders.Find(ctx, now, q)
 }
 
-// findDeleted is findHolders for tombstones. It fails if the search runs out of time, and keys are
-// known to be outside the homes that a guessed partitioner gives them.
+// findDeleted is findHolders for tombstones. It fails if the search is incomplete, and keys have
+// moved or are known to be outside their homes.
 func (s *Service) findDeleted(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, keys [][]byte,
 ) (holders.Found, error) {
 	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
 	// A failed search has still read these bytes.
 	ticket.Charge(found.Scanned)
-	if err != nil || !found.MayHaveMissed || !t.Partitions.IsGuessed() {
-		return found, err
+	if err == nil && found.MayHaveMissed {
+		err = s.refuseTombstones(t, found.IsDamaged)
 	}
-	reason, advice := v1.Reason_CONFLICT, "turn on the topic's key index"
-	if policy, _ := s.deps.Cluster.CachedState().PolicyOf(t); policy.KeyIndex {
+	return found, err
+}
+
+// refuseTombstones returns the error for a search that could not finish. It is final unless the key
+// index will shorten the search.
+func (s *Service) refuseTombstones(t *metadata.Topic, isDamaged bool) error {
+	reason, cause, advice := v1.Reason_CONFLICT, "within "+maxSearchTime.String(), "turn on the topic's key index"
+	if policy, _ := s.deps.Cluster.CachedState().PolicyOf(t); isDamaged {
+		cause, advice = "past damaged records", "see `malachi segment resolve --help`"
+	} else if policy.KeyIndex {
 		reason, advice = v1.Reason_UNAVAILABLE, "retry with fewer keys once the key index is built"
 	}
-	return found, rpc.Fail(reason, map[string]string{"topic": t.Name},
-		"topic %s has keys in other partitions than its partitioner chooses, and could not be searched within %s, "+
-			"so a tombstone could miss its key: %s, name the partition (--partition), or accept that with "+
-			"`malachi topic update %[1]s --partitioner %[4]s`", t.Name, maxSearchTime, advice, t.Partitions.Partitioner)
+	return rpc.Fail(reason, map[string]string{"topic": t.Name},
+		"topic %s has keys in other partitions than its partitioner chooses, and could not be searched %s, "+
+			"so a tombstone could miss its key: %s, or name the partition (--partition)", t.Name, cause, advice)
 }
 
 // listDeleted returns the keys of the tombstones that name no partition, and the keys that have a
@@ -111,6 +119,13 @@ func (s *Service) deleteElsewhere(
 			out.notAtHome[key] = true
 		}
 	}
+	if t.IsRepartitioned() {
+		// deleteInherited repeats this search once the tombstones are stored, which is too late for
+		// a refusal.
+		if _, err := s.findInherited(ctx, ticket, t, keys, out.notAtHome); err != nil {
+			return out, err
+		}
+	}
 	var copies []*write
 	for _, w := range writes {
 		// An earlier attempt stored these tombstones in a partition that has since become their
@@ -153,12 +168,9 @@ func (s *Service) deleteElsewhere(
 	return out, nil
 }
 
-// describeSearch returns a warning if a tombstone may not have reached all values of its key.
+// describeSearch returns a warning if a key's records can be in several partitions.
 func describeSearch(t *metadata.Topic, found holders.Found) string {
 	switch {
-	case !found.Complete:
-		return fmt.Sprintf("topic %s could not be searched completely within %s, so a key may remain in another "+
-			"partition: turn on the topic's key index, or name the partition", t.Name, maxSearchTime)
 	case t.IsRepartitioned():
 		affected := "consumers"
 		if t.Partitions.Partitioner == partition.XXHash {

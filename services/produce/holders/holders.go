@@ -75,7 +75,7 @@ type Query struct {
 	// Owner is the account whose slots the search uses.
 	Owner string
 	Limit time.Duration
-	// HasMisplacedKeys means that the topic is known to have keys outside their homes.
+	// HasMisplacedKeys means that keys have moved, or are known to be outside their homes.
 	HasMisplacedKeys bool
 	// NotAtHome has the keys whose home got no tombstone. FindInherited searches its past too.
 	NotAtHome map[string]bool
@@ -85,10 +85,10 @@ type Query struct {
 type Found struct {
 	// Keys has the keys that were found outside their home.
 	Keys map[string]partition.Holders
-	// Complete is false if the topic is too large for the time limit, or has damaged records.
-	Complete bool
-	// MayHaveMissed means that the search ran out of time, and that the topic is known to have
-	// keys outside their homes.
+	// Complete is false if the topic is too large for the time limit, or IsDamaged.
+	Complete, IsDamaged bool
+	// MayHaveMissed means that the search is incomplete, and that the topic can have keys outside
+	// their homes.
 	MayHaveMissed bool
 	// Scanned is the number of bytes that were decoded.
 	Scanned int
@@ -129,11 +129,12 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, e
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
 	err := s.eachPartition(limited, s.findTraces)
-	mayHaveMissed := err != nil && limited.Err() != nil && (s.sawStray.Load() || q.HasMisplacedKeys)
+	mayHaveMissed := err != nil && (s.sawStray.Load() || q.HasMisplacedKeys)
 	if err == nil && len(s.found) > 0 {
 		err = s.checkHomes(limited)
 	}
 	out := Found{Keys: s.found, Complete: err == nil, MayHaveMissed: mayHaveMissed, Scanned: int(s.scanned.Load())}
+	out.IsDamaged = err != nil && limited.Err() == nil
 	return out, s.keepRetryable(ctx, limited, err)
 }
 
@@ -148,7 +149,7 @@ func (s *search) keepRetryable(ctx, limited context.Context, err error) error {
 		if paused := s.noteProgress(); !paused || s.scanned.Load()+s.lookups.Load()*lookupBytes >= minWorkBytes {
 			return nil
 		}
-	case !rpc.Retryable(err): // damaged records must not block all tombstones
+	case !rpc.Retryable(err): // damaged records matter only in a topic with keys outside their homes
 		return nil
 	}
 	return fmt.Errorf("cannot find the partitions that hold a key: %s: %w", storage.Text(err), storage.ErrUnavailable)

@@ -18,8 +18,8 @@ const searchBackoff = time.Minute
 type Inherited struct {
 	// Values has, by key and partition, the append time of each value that was found.
 	Values map[string]map[int32]storage.Time
-	// Complete is false if the topic is too large for the time limit, or has damaged records.
-	Complete bool
+	// Complete is false if the topic is too large for the time limit, or IsDamaged.
+	Complete, IsDamaged bool
 	// Scanned is the number of bytes that were decoded.
 	Scanned int
 }
@@ -36,6 +36,7 @@ func (f *Finder) FindInherited(ctx context.Context, t *metadata.Topic, q Query, 
 	s := &inheritedSearch{search: f.newSearch(t, q), values: map[string]map[int32]storage.Time{}}
 	err := s.eachPartition(limited, s.findValues)
 	out := Inherited{Values: s.values, Complete: err == nil, Scanned: int(s.scanned.Load())}
+	out.IsDamaged = err != nil && limited.Err() == nil
 	if err = s.keepRetryable(ctx, limited, err); err == nil && !out.Complete && limited.Err() != nil {
 		f.update(t, func(w *watched) bool { return renew(&w.gaveUp, 0) })
 	}
