@@ -78,7 +78,7 @@ type Schema interface {
 	// Validate returns nil if a payload is a whole, valid record of the schema.
 	Validate(payload []byte, b *Budget) error
 	// AppendJSON appends a payload as compact JSON. It decodes every payload that Validate accepts,
-	// unless the result exceeds a limit.
+	// unless the result exceeds a limit, or the payload can name two Protobuf messages.
 	AppendJSON(dst, payload []byte, b *Budget) ([]byte, error)
 	// AppendPayload is the inverse of AppendJSON, and refuses what Validate would, except Avro's
 	// invalid UUIDs and times of day, which stored records can have. message names a Protobuf

@@ -23,13 +23,25 @@ var errNotUTF8 = schema.Mismatchf("a string must be UTF-8")
 
 // Validate implements schema.Schema.
 func (f *file) Validate(payload []byte, b *schema.Budget) error {
-	_, err := f.decode(decoder{in: payload, budget: b, isStrict: true})
+	named, start, err := f.listNamed(payload)
+	for _, m := range named { // a stock serializer has meant one of them
+		if m == nil {
+			break
+		}
+		if _, err = f.decode(decoder{in: payload, budget: b, isStrict: true}, m, start); err == nil {
+			break
+		}
+	}
 	return err
 }
 
 // AppendJSON implements schema.Schema.
 func (f *file) AppendJSON(dst, payload []byte, b *schema.Budget) ([]byte, error) {
-	out, err := f.decode(decoder{in: payload, budget: b, out: dst, start: len(dst)})
+	m, start, err := f.readIndexes(payload)
+	if err != nil {
+		return dst, err
+	}
+	out, err := f.decode(decoder{in: payload, budget: b, out: dst, start: len(dst)}, m, start)
 	if err != nil {
 		return dst, err
 	}
@@ -63,16 +75,12 @@ type entry struct {
 	position int
 }
 
-func (f *file) decode(d decoder) ([]byte, error) {
-	m, start, err := f.readIndexes(d.in)
-	if err != nil {
-		return nil, err
-	}
+func (f *file) decode(d decoder, m *message, start int) ([]byte, error) {
 	if d.stacks, _ = f.stacks.Get().(*stacks); d.stacks == nil {
 		d.stacks = new(stacks)
 	}
 	d.messages = f.messages
-	err = d.readMessage(m, []item{{at: start, bits: uint64(len(d.in) - start)}})
+	err := d.readMessage(m, []item{{at: start, bits: uint64(len(d.in) - start)}})
 	if err == nil && cap(d.items) <= maxPooledItems {
 		f.stacks.Put(d.stacks)
 	}

@@ -73,7 +73,7 @@ func TestFormHasTheIndexesOfMessagesThatFollowAMap(t *testing.T) {
 	if form.Matches(formOf(t, asDescriptor(t, text))) || !form.Matches(formOf(t, form.Descriptor)) {
 		t.Error("the forms do not follow the indexes")
 	}
-	if roundTrip(t, compile(t, text), "A.C", `{"n":1}`) != roundTrip(t, compile(t, form.Descriptor), "A.C", `{"n":1}`) {
+	if roundTrip(t, compile(t, text), "A.B", `{}`) != roundTrip(t, compile(t, form.Descriptor), "A.B", `{}`) {
 		t.Error("the descriptor of a text has other indexes")
 	}
 }

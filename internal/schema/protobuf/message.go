@@ -18,7 +18,8 @@ type message struct {
 	// isDeclared is set if it is in file.declared.
 	isDeclared bool
 	parent     *message
-	nested     []*message // by index
+	// nested has the messages by index, and nestedWithEntries also the implied entries of maps.
+	nested, nestedWithEntries []*message
 
 	fields   []*field // with the extensions, sorted by number
 	byName   map[string]*field
@@ -85,7 +86,8 @@ type builder struct {
 func buildFile(l *linker) *file {
 	b := builder{file: &file{messages: map[string]*message{}}, types: l.types, enums: map[protoreflect.FullName]*enum{}}
 	for _, from := range l.files { // the last is the main file
-		b.pkg, b.top = string(from.Package()), b.addScope(from, nil)
+		b.pkg = string(from.Package())
+		b.top, _ = b.addScope(from, nil) // only a message can have a map
 	}
 	for _, from := range b.fields {
 		b.addField(from)
@@ -105,11 +107,8 @@ type scope interface {
 	Extensions() protoreflect.ExtensionDescriptors
 }
 
-// addScope returns the messages by index. Confluent's Java serializer counts those that the text
-// declares, whereas other serializers also count the implied entries of maps. An index that can
-// only be of the second kind is read as such.
-func (b *builder) addScope(from scope, parent *message) []*message {
-	var all, written []*message
+// addScope returns the messages that the source declares, and those with the implied ones.
+func (b *builder) addScope(from scope, parent *message) (written, all []*message) {
 	for i := range from.Messages().Len() {
 		m := b.addMessage(from.Messages().Get(i), parent)
 		all = append(all, m)
@@ -120,7 +119,7 @@ func (b *builder) addScope(from scope, parent *message) []*message {
 	for i := range from.Extensions().Len() {
 		b.fields = append(b.fields, from.Extensions().Get(i))
 	}
-	return append(written, all[len(written):]...)
+	return written, all
 }
 
 func (b *builder) addMessage(from protoreflect.MessageDescriptor, parent *message) *message {
@@ -133,7 +132,7 @@ func (b *builder) addMessage(from protoreflect.MessageDescriptor, parent *messag
 	for i := range from.Fields().Len() {
 		b.fields = append(b.fields, from.Fields().Get(i))
 	}
-	m.nested = b.addScope(from, m)
+	m.nested, m.nestedWithEntries = b.addScope(from, m)
 	return m
 }
 

@@ -13,10 +13,7 @@ import (
 )
 
 func TestDescriptorIsPrintedWithTheSameRecords(t *testing.T) {
-	for _, c := range []struct {
-		text, want string
-		warns      bool
-	}{
+	for _, c := range []struct{ text, want string }{
 		{text: `syntax = "proto3"; package x; option java_package = "y"; import "google/protobuf/timestamp.proto";
 			message A { optional int32 a_b = 1; oneof o { string s = 2 [json_name = "t"]; E e = 3; } reserved 5, 7 to 9;
 			reserved "r"; map<string, A> m = 4; repeated google.protobuf.Timestamp at = 6; } enum E { Z = 0; reserved 2; }
@@ -27,7 +24,7 @@ func TestDescriptorIsPrintedWithTheSameRecords(t *testing.T) {
 		{text: `edition = "2023"; message A { int32 n = 1 [features.field_presence = IMPLICIT]; }`, want: "IMPLICIT"},
 		{text: `syntax = "proto3"; import "google/protobuf/descriptor.proto"; message A { int32 n = 1 [(unit) = "m"]; }
 			extend google.protobuf.FieldOptions { string unit = 5000; }`, want: `[(unit) = "m"]`},
-		{`syntax = "proto3"; message A { map<string, int32> m = 1; message B {} }`, "option map_entry = true;", true},
+		{text: `syntax = "proto3"; message A { map<string, int32> m = 1; message B {} }`, want: "option map_entry = true;"},
 	} {
 		compiler := protocompile.Compiler{Resolver: protocompile.WithStandardImports(&protocompile.SourceResolver{
 			Accessor: protocompile.SourceAccessorFromMap(map[string]string{"a.proto": c.text}),
@@ -40,12 +37,6 @@ func TestDescriptorIsPrintedWithTheSameRecords(t *testing.T) {
 		descriptor := base64.StdEncoding.EncodeToString(raw)
 		if form, err := Describe(&schema.Source{Text: descriptor}); err != nil || !strings.Contains(form.Text, c.want) {
 			t.Fatalf("%s: got %+v, %v; want the text %q", c.text, form, err, c.want)
-		}
-		for _, text := range []string{c.text, descriptor} {
-			s, _ := Compile(&schema.Source{Text: text})
-			if got := s.(schema.Warner).ListWarnings(); (len(got) > 0) != c.warns {
-				t.Errorf("%s: got %q, want a warning: %t", text, got, c.warns)
-			}
 		}
 	}
 }

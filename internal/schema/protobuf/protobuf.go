@@ -37,7 +37,6 @@ type file struct {
 	declared []*message
 	// messages also has those of the imports, by full name.
 	messages map[string]*message
-	warnings []string
 	stacks   sync.Pool // of *stacks
 }
 
@@ -52,31 +51,57 @@ func Compile(source *schema.Source) (schema.Schema, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := buildFile(l)
-	f.warnOfIndexes(l.files[len(l.files)-1].Messages())
-	return f, nil
+	return buildFile(l), nil
 }
 
 var errIndexes = schema.Mismatchf("the record does not start with the indexes of a message of the schema")
 
-// readIndexes returns the message that a payload names, and where it starts.
+// readIndexes returns the message that a payload names, and where it starts. It fails if that
+// depends on the serializer.
 func (f *file) readIndexes(payload []byte) (m *message, start int, _ error) {
+	named, start, err := f.listNamed(payload)
+	if err == nil && named[1] != nil {
+		err = schema.Mismatchf("the record is a %.200s or a %.200s, because serializers differ in whether they "+
+			"count a map among the nested messages: declare those before the map fields", named[0].name, named[1].name)
+	}
+	return named[0], start, err
+}
+
+// listNamed returns the one or two messages that a payload can name, and where it starts.
+// Confluent's Java serializer counts the messages that the text declares, whereas other serializers
+// also count the implied entries of maps.
+func (f *file) listNamed(payload []byte) (named [2]*message, start int, _ error) {
 	count, start := binary.Varint(payload)
 	if start <= 0 || count < 0 || len(f.top) == 0 {
-		return nil, 0, errIndexes
+		return named, 0, errIndexes
 	}
-	m = f.top[0] // a count of 0 stands for this one
-	for choices := f.top; count > 0; count, choices = count-1, m.nested {
+	written, counted := f.top[0], f.top[0] // a count of 0 stands for this one
+	for inWritten, inCounted := f.top, f.top; count > 0; count-- {
 		i, size := binary.Varint(payload[start:])
-		if size <= 0 || uint64(i) >= uint64(len(choices)) {
-			return nil, 0, errIndexes
+		written, counted = findAt(inWritten, i), findAt(inCounted, i)
+		if size <= 0 || (written == nil && counted == nil) {
+			return named, 0, errIndexes
 		}
-		m, start = choices[i], start+size
+		inWritten, inCounted, start = nil, nil, start+size
+		if written != nil {
+			inWritten = written.nested
+		}
+		if counted != nil {
+			inCounted = counted.nestedWithEntries
+		}
 	}
-	if m.isEntry {
-		return nil, 0, errIndexes
+	if written == nil || written == counted {
+		return [2]*message{counted}, start, nil
 	}
-	return m, start, nil
+	return [2]*message{written, counted}, start, nil
+}
+
+// findAt returns nil unless an index names a message that can be a record.
+func findAt(choices []*message, i int64) *message {
+	if uint64(i) >= uint64(len(choices)) || choices[i].isEntry {
+		return nil
+	}
+	return choices[i]
 }
 
 // appendIndexes takes the name of a message with or without its package, or "" for the first.
@@ -100,9 +125,10 @@ func (f *file) appendIndexes(dst []byte, name string) ([]byte, *message, error) 
 		}
 		indexes = append(indexes, slices.Index(siblings, at))
 	}
-	dst = binary.AppendVarint(dst, int64(len(indexes)))
+	out := binary.AppendVarint(dst, int64(len(indexes)))
 	for _, index := range slices.Backward(indexes) {
-		dst = binary.AppendVarint(dst, int64(index))
+		out = binary.AppendVarint(out, int64(index))
 	}
-	return dst, m, nil
+	_, _, err := f.readIndexes(out[len(dst):]) // no reader may take it for another message
+	return out, m, err
 }

@@ -106,6 +106,29 @@ func TestIndexesNameAMessage(t *testing.T) {
 	}
 }
 
+func TestMessageThatDependsOnTheSerializerIsNotGuessed(t *testing.T) {
+	s := compile(t, proto3+`message Cart { map<string, int32> tags = 1;
+		message Line { string sku = 1; } message Coupon { int32 cents = 2; } }`)
+	const line, coupon = "\x0a\x01x", "\x10\x05"
+	for payload, want := range map[string]string{
+		"\x04\x00\x00" + line:   `{"sku":"x"}`, // only Java writes this index
+		"\x04\x00\x04" + coupon: `{"cents":5}`, // only the others write this one
+		"\x04\x00\x02" + line:   "",
+		"\x04\x00\x02" + coupon: "",
+	} {
+		got, err := s.AppendJSON(nil, []byte(payload), new(schema.Budget))
+		if string(got) != want || (want == "" && !strings.Contains(err.Error(), "Cart.Coupon or a Cart.Line")) {
+			t.Errorf("%q: got %s, %v, want %q", payload, got, err, want)
+		}
+		if err := s.Validate([]byte(payload), new(schema.Budget)); err != nil {
+			t.Errorf("%q is refused: %v", payload, err)
+		}
+	}
+	if got, err := s.AppendPayload(nil, []byte(`{}`), "Cart.Coupon", new(schema.Budget)); err == nil {
+		t.Errorf("got %q, which other readers take for a line", got)
+	}
+}
+
 func TestImportsAreResolved(t *testing.T) {
 	s := compile(t, proto3+`package a.b; import "outer"; import "confluent/meta.proto";
 		import "confluent/types/decimal.proto"; import "google/type/date.proto"; import "google/type/money.proto";
