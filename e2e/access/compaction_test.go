@@ -63,12 +63,12 @@ func TestErasureResolvesItsKeyWithoutTheGrantToRead(t *testing.T) {
 	erase := malachiv1connect.NewCompactionServiceClient(manager.Client).EraseKey
 	for _, invalid := range []*v1.EraseKeyRequest{
 		{Topic: "shop.a", Key: key, DecodedKey: key},
-		{Topic: "shop.a", Key: key, Scan: true},
+		{Topic: "shop.a", Key: key, AcceptUndecoded: true},
 		{Topic: "shop.a", Key: key, MarkerRetention: durationpb.New(0)},
 	} {
 		wantCode(t, failure(erase(t.Context(), invalid)), connect.CodeInvalidArgument)
 	}
-	got, err := erase(t.Context(), &v1.EraseKeyRequest{Topic: "shop.a", DecodedKey: key, Scan: true})
+	got, err := erase(t.Context(), &v1.EraseKeyRequest{Topic: "shop.a", DecodedKey: key})
 	if err != nil || len(got.GetForms()) != 1 || len(got.GetWarnings()) > 0 {
 		t.Errorf("got %v, %v, want one form and no warning", got, err)
 	}

@@ -91,10 +91,8 @@ func TestLimitedTokenReadsOnlyItsKeys(t *testing.T) {
 	if err != nil || own.GetRecord() == nil {
 		t.Errorf("got %v, %v, want the token's own record", own, err)
 	}
-	for _, scan := range []bool{false, true} {
-		req := &v1.ResolveKeyRequest{Topic: "shop.a", DecodedKey: textPayload("bob"), Scan: scan}
-		wantCode(t, failure(resolve(t.Context(), req)), connect.CodePermissionDenied)
-	}
+	other := &v1.ResolveKeyRequest{Topic: "shop.a", DecodedKey: textPayload("bob")}
+	wantCode(t, failure(resolve(t.Context(), other)), connect.CodePermissionDenied)
 	wantCode(t, failure(c.as(exact, 0).Poll(t.Context(), &v1.PollRequest{Topic: "shop.a", Group: "g"})),
 		connect.CodePermissionDenied)
 	for path, want := range map[string]int{

@@ -90,7 +90,7 @@ func isTemporary(err error) bool {
 func try[Q, R any](r *run, method func(context.Context, Q) (R, error), request Q) (response R, err error) {
 	limit := callTime
 	switch any(request).(type) {
-	case *v1.SweepBucketsRequest, *v1.TrimTopicRequest, *v1.PlanRestoreRequest:
+	case *v1.SweepBucketsRequest, *v1.TrimTopicRequest, *v1.EraseKeyRequest, *v1.PlanRestoreRequest:
 		limit = bucketTime
 	}
 	err = r.retry(fmt.Sprintf("%T", request), limit, func(ctx context.Context) (err error) {

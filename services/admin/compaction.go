@@ -105,6 +105,9 @@ func selectErasures(
 	for _, e := range all {
 		if id == 0 || id == e.ID {
 			listed := erasureToProto(e)
+			if slices.Contains(t.Compaction.Failed, e.ID) {
+				listed.State = v1.Erasure_FAILED
+			}
 			set := t.Compaction.FindMarkerSet(&e)
 			retention := storage.Time(markerRetention(t, e.MarkerRetention))
 			if e.MarkerState == compaction.MarkerExpiring && retention == 0 {
@@ -118,6 +121,8 @@ func selectErasures(
 	switch {
 	case id == 0 || len(out) > 0:
 		return out, nil
+	case slices.Contains(t.Compaction.Failed, id):
+		return []*v1.Erasure{{Id: id, State: v1.Erasure_FAILED}}, nil
 	case len(all) > 0 && id < all[0].ID: // only complete ones are forgotten
 		return []*v1.Erasure{{Id: id, State: v1.Erasure_COMPLETE}}, nil
 	}
@@ -141,6 +146,8 @@ func erasureToProto(e compaction.Erasure) *v1.Erasure {
 		out.State, out.CompleteTime = v1.Erasure_COMPLETE, rpc.Timestamp(e.CompleteTime)
 	} else if e.Rewritten {
 		out.State = v1.Erasure_PURGING
+	} else if e.Search == compaction.SearchRunning {
+		out.State = v1.Erasure_SEARCHING
 	}
 	return out
 }

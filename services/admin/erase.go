@@ -7,14 +7,12 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch/keyforms"
 	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
 )
 
@@ -41,18 +39,20 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	}
 	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.deps.ControlPlane.CachedState(), t)}
 	out.HasKeySchemaHeader = len(req.GetKeySchemaHeader()) > 0
-	if out.Forms, out.Warnings, err = s.selectForms(ctx, t, key, req); err != nil {
+	selected, warnings, err := s.selectForms(ctx, t, key, req)
+	if err != nil {
 		return nil, err
 	}
-	keys := make([]compactor.Key, len(out.Forms))
-	for i, f := range out.Forms {
-		if err := s.checkMarkerSize(ctx, t, f.GetKey()); err != nil {
+	out.Forms, out.Warnings, out.HasSearch = selected.Forms, warnings, selected.NeedsSearch
+	keys := compactor.KeysOf(selected.Forms)
+	for _, k := range keys {
+		if err := s.checkMarkerSize(ctx, t, k.Bytes); err != nil {
 			return nil, err
 		}
-		keys[i].Bytes = f.GetKey()
-		if value := f.GetKeySchemaHeader(); len(value) > 0 {
-			keys[i].Headers = []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: value}}
-		}
+	}
+	keys[0].NeedsSearch = selected.NeedsSearch
+	if selected.HasHiddenText {
+		keys = append(keys, compactor.Key{Bytes: key, IsHidden: true})
 	}
 	if req.GetDryRun() {
 		return out, nil
@@ -65,15 +65,17 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 		return nil, err
 	}
 	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, req.GetMarkerRetention().AsDuration(), keys...)
-	out.IsBackupPending = err == nil && !s.deps.Tier.BackUpErasure(ctx, t)
-	return out, err
+	if err != nil {
+		return nil, err
+	}
+	return out, s.deps.Tier.BackUpErasure(ctx, t)
 }
 
 // parseErasedKey checks a request, and returns its key or its decoded key.
 func parseErasedKey(req *v1.EraseKeyRequest) ([]byte, error) {
 	key, err := rpc.Bytes(cmp.Or(req.GetDecodedKey(), req.GetKey()))
 	isDecoded := req.GetDecodedKey() != nil
-	hasSearchOptions := req.GetKeyType() != "" || req.GetScan() || req.GetAcceptUndecoded()
+	hasSearchOptions := req.GetKeyType() != "" || req.GetAcceptUndecoded()
 	var fault string
 	switch {
 	case err != nil:
@@ -85,7 +87,7 @@ func parseErasedKey(req *v1.EraseKeyRequest) ([]byte, error) {
 	case isDecoded && (req.GetKey() != nil || len(req.GetKeySchemaHeader()) > 0):
 		fault = "decoded_key excludes key and key_schema_header"
 	case !isDecoded && hasSearchOptions:
-		fault = "key_type, scan and accept_undecoded need decoded_key"
+		fault = "key_type and accept_undecoded need decoded_key"
 	case len(req.GetKeySchemaHeader()) > maxKeySchemaHeaderBytes:
 		fault = fmt.Sprintf("key_schema_header has more than %d bytes", maxKeySchemaHeaderBytes)
 	case req.GetMarkerRetention() != nil && req.GetMarkerRetention().AsDuration() < time.Second:
@@ -116,21 +118,22 @@ func (s *Service) checkErasure(
 // whether, and as which bytes, the topic stores the key that it may erase.
 func (s *Service) selectForms(
 	ctx context.Context, t *metadata.Topic, key []byte, req *v1.EraseKeyRequest,
-) (_ []*v1.KeyForm, _ []*v1.KeyProblem, err error) {
-	q := keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType(), Scan: req.GetScan()}
-	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), q)
-	forms := []*v1.KeyForm{{Key: key, KeySchemaHeader: req.GetKeySchemaHeader()}}
+) (selected keyforms.Selection, _ []*v1.KeyProblem, err error) {
+	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType()})
+	selected.Forms = []*v1.KeyForm{{Key: key, KeySchemaHeader: req.GetKeySchemaHeader()}}
 	_, isData := req.GetKey().GetForm().(*v1.Payload_Data)
 	switch {
-	case req.GetDecodedKey() != nil:
-		forms, err = resolver.SelectForErasure(ctx, req.GetAcceptUndecoded())
 	case len(req.GetKeySchemaHeader()) > 0: // the caller knows the encoding
 	case !isData:
-		err = resolver.CheckText(ctx)
+		// A search takes its key from the marker, which a mirror lacks.
+		hasLevel := s.deps.ControlPlane.CachedState().Level >= storage.LevelErasureScans
+		selected, err = resolver.SelectForErasure(ctx, keyforms.ErasureOptions{
+			AcceptUndecoded: req.GetAcceptUndecoded(), MaySearchLater: hasLevel && !t.IsMirror(),
+		})
 	case req.GetDryRun():
-		forms = resolver.DescribeBytes(ctx)
+		selected.Forms = resolver.DescribeBytes(ctx)
 	}
-	return forms, resolver.Warnings, err
+	return selected, resolver.Warnings, err
 }
 
 // checkMarkerSize refuses a key whose erase marker would be a large record in a topic that allows

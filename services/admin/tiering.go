@@ -39,7 +39,7 @@ type Backup interface {
 	FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error
 	FlushBeforeDeletion(context.Context, *metadata.Topic) (whyNot string)
 	FindSaved(*metadata.Topic) metadata.Saved
-	BackUpErasure(context.Context, *metadata.Topic) bool
+	BackUpErasure(context.Context, *metadata.Topic) error
 	ReadBackup(context.Context) (complete storage.Time, interval time.Duration)
 	CheckUsersBackup(context.Context) *manifests.UsersBackup
 	ExplainUnsealedUsers() string

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/backedge"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/core/transaction"
@@ -28,6 +29,7 @@ import (
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
@@ -96,8 +98,8 @@ type backEdges struct {
 
 	// Bound by wireAPI and wireKafka.
 
-	// pages finds committed ends and the offset of a time for tiered storage, and purges its
-	// windows for an erasure.
+	// pages finds committed ends and the offset of a time for tiered storage. For an erasure, it
+	// finds encoded keys, and purges its windows.
 	pages backedge.Ref[fetch.Service]
 	// appender writes erase markers and checkpoints for compaction, and finds a key's partitions.
 	appender backedge.Ref[produce.Service]
@@ -218,6 +220,25 @@ func (z zonesEdge) countPeer(purpose string, peer storage.BrokerID, sent, receiv
 	z.current().CountPeer(purpose, peer, sent, received)
 }
 
+// searcherEdge implements compactor.Searcher with a back edge.
+type searcherEdge struct {
+	ref *backedge.Ref[fetch.Service]
+}
+
+// SurveyKeys implements compactor.Searcher.
+func (s searcherEdge) SurveyKeys(
+	ctx context.Context, t *metadata.Topic, onProgress func(*metadata.Range, storage.Offset) error,
+) (bool, error) {
+	return s.ref.Get().SurveyKeys(ctx, t, onProgress)
+}
+
+// FindOtherForms implements compactor.Searcher.
+func (s searcherEdge) FindOtherForms(
+	ctx context.Context, t *metadata.Topic, marker compaction.Appended,
+) ([]*v1.KeyForm, error) {
+	return s.ref.Get().FindOtherForms(ctx, t, marker)
+}
+
 // appenderEdge implements compactor.Appender with a back edge.
 type appenderEdge struct {
 	ref *backedge.Ref[produce.Service]
@@ -226,14 +247,14 @@ type appenderEdge struct {
 // AppendMarker implements compactor.Appender.
 func (a appenderEdge) AppendMarker(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	return a.ref.Get().AppendMarker(ctx, t, r, key, headers...)
 }
 
 // Checkpoint implements compactor.Appender.
 func (a appenderEdge) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	return a.ref.Get().Checkpoint(ctx, t, r)
 }
 

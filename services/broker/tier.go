@@ -94,6 +94,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 			},
 
 			Appender:       appenderEdge{&b.backEdges.appender},
+			Searcher:       searcherEdge{&b.backEdges.pages},
 			FinishReplicas: b.backEdges.finishReplicas,
 			DrainStaging:   b.backEdges.drainStaging,
 			PurgeWindows:   b.backEdges.purgeWindows,

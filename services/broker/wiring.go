@@ -220,6 +220,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Servers:         b.listAPIURLs,
 		NewDecoder:      b.schemas.NewDecoder,
 		GetSchema:       b.schemas.GetSchema,
+		MayHaveSchemas:  b.schemas.MayHaveSchemas,
 		ObserveDecoding: b.telemetry.Decoded,
 		Blocked:         b.coord.Blocked,
 		Closing:         b.closing,

@@ -120,6 +120,8 @@ type Deps struct {
 	ObserveDecoding func(decoded, failed int)
 	// GetSchema is schemas.Service.GetSchema. It is required for resolving keys.
 	GetSchema func(context.Context, *v1.GetSchemaRequest) (*v1.GetSchemaResponse, error)
+	// MayHaveSchemas is schemas.Service.MayHaveSchemas, for the same purpose.
+	MayHaveSchemas func(context.Context) bool
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string
@@ -142,6 +144,8 @@ type Service struct {
 	lastSlots    *slots.Pool   // limits concurrent ReadLast calls, and thereby their memory
 	loadSlots    chan struct{} // limits the goroutines on which those calls read further ranges
 	catchUpSlots *slots.Pool   // limits the scans of tokens: see needsTurn
+	surveySlots  *slots.Pool   // limits the calls of SurveyKeys
+	plain        plainOffsets
 	searched     searchCache
 	windows      *windowSet
 	stuck        stuckTopics
@@ -155,6 +159,7 @@ func New(deps Deps) *Service {
 	return &Service{
 		deps: deps, lastSlots: slots.NewForScans(), loadSlots: make(chan struct{}, maxTailLoads),
 		catchUpSlots: slots.NewForScans(), windows: newWindowSet(deps.WindowBytes, deps.Admission),
+		surveySlots: slots.NewForScans(),
 	}
 }
 

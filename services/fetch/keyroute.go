@@ -78,12 +78,6 @@ func (s *Service) lookUpKey(r *http.Request) (_ *v1.FetchedRecord, lost bool, _ 
 	if isDecodedKey {
 		found, err := s.ResolveKey(r.Context(),
 			&v1.ResolveKeyRequest{Topic: topic, DecodedKey: key, Encoding: v1.Encoding_TEXT, Decode: decode})
-		// The route has no place for warnings, and must not pass off an older record as the last.
-		for _, w := range found.GetWarnings() {
-			if w.GetKind() == v1.KeyProblem_PARTIAL {
-				err = rpc.Fail(v1.Reason_UNAVAILABLE, nil, "%s: try again", w.GetText())
-			}
-		}
 		return found.GetRecord(), len(found.GetGaps()) > 0, err
 	}
 	return s.findLastOfKey(r.Context(), &v1.ReadLastRequest{

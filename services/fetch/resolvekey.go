@@ -2,6 +2,7 @@ package fetch
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -13,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/fetch/keyforms"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // A search for a key's forms cannot be resumed, so it repeats a page during a seal or a failover.
@@ -39,8 +41,34 @@ func (s *Service) ResolveKey(ctx context.Context, req *v1.ResolveKeyRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	q := keyforms.Query{Topic: t.Name, Text: text, Type: req.GetKeyType(), Scan: req.GetScan()}
+	q := keyforms.Query{Topic: t.Name, Text: text, Type: req.GetKeyType()}
 	return keyforms.New(ctx, s.NewKeySource(t), q).Resolve(ctx, req)
+}
+
+// FindOtherForms implements compactor.Searcher. Only the marker has the key, because the metadata
+// holds none.
+func (s *Service) FindOtherForms(
+	ctx context.Context, t *metadata.Topic, marker compaction.Appended,
+) ([]*v1.KeyForm, error) {
+	var key []byte
+	var d batch.Decoder
+	err := s.ScanRange(ctx, t, t.Range(marker.Range), marker.Offset, nil, func(data []byte, _ storage.End, _ bool) bool {
+		_, _ = d.Open(data) // a damaged batch has no records
+		for rec := new(batch.Record); d.Next(rec); {
+			if d.Offset() == marker.Offset && rec.Tombstone {
+				key = append([]byte{}, rec.Key...) // an empty key is not nil
+			}
+		}
+		return false
+	})
+	if err != nil {
+		return nil, err
+	}
+	if key == nil {
+		return nil, fmt.Errorf("the erase marker is gone: %w", storage.ErrConflict)
+	}
+	resolver := keyforms.New(ctx, s.NewKeySource(t), keyforms.Query{Topic: t.Name, Text: key})
+	return resolver.FindOtherForms(ctx, time.Unix(0, int64(marker.Time)))
 }
 
 // NewKeySource returns the reads of one call that resolves a key. The caller checks the grant.
@@ -54,6 +82,8 @@ type keySource struct {
 }
 
 func (k *keySource) NewDecoder(ctx context.Context) *schema.Decoder { return k.s.deps.NewDecoder(ctx) }
+
+func (k *keySource) MayHaveSchemas(ctx context.Context) bool { return k.s.deps.MayHaveSchemas(ctx) }
 
 func (k *keySource) GetSchema(ctx context.Context, req *v1.GetSchemaRequest) (*v1.GetSchemaResponse, error) {
 	return k.s.deps.GetSchema(ctx, req)

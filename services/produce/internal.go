@@ -13,13 +13,14 @@ import (
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,
 // and returns its location. The caller checks the grant.
 func (s *Service) AppendMarker(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	marker := batch.Record{Key: append([]byte{}, key...), Tombstone: true, Erase: true} // an empty key is not nil
 	options := batch.Options{Pinned: r.Partition.Pinned, Slice: r.Slice}
 	if len(headers) > 0 {
@@ -30,28 +31,19 @@ func (s *Service) AppendMarker(
 		_, _ = rand.Read(random[:]) // it never fails
 		options.Producer = batch.MarkerProducer(random)
 	}
-	w, err := s.appendOwn(ctx, t, options, &marker, 0)
-	if err != nil {
-		return storage.RangeID{}, 0, err
-	}
-	return w.rangeID, w.base, nil
+	return s.appendOwn(ctx, t, options, &marker, 0)
 }
 
 // Checkpoint makes a range's primary write its producer table to the open segment, which it does
 // before the segment's first batch. It returns the location of a batch that consumers do not see.
 // It also works on full disks, because a deletion that frees them can depend on it.
-func (s *Service) Checkpoint(
-	ctx context.Context, t *metadata.Topic, r *metadata.Range,
-) (storage.RangeID, storage.Offset, error) {
+func (s *Service) Checkpoint(ctx context.Context, t *metadata.Topic, r *metadata.Range) (compaction.Appended, error) {
 	control := batch.Options{Kind: batch.KindControl}
-	w, err := s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
+	at, err := s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
 	if errors.Is(err, storage.ErrDiskFull) && s.deps.OpenInReserve(ctx, r.ID) == nil {
-		w, err = s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
+		return s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
 	}
-	if err != nil {
-		return storage.RangeID{}, 0, err
-	}
-	return w.rangeID, w.base, nil
+	return at, err
 }
 
 // FindHolders returns the partitions that hold a key. The topic must have several partitions. It
@@ -72,20 +64,21 @@ func (s *Service) FindHolders(ctx context.Context, t *metadata.Topic, key []byte
 // appendOwn appends a record that no client may write.
 func (s *Service) appendOwn(
 	ctx context.Context, t *metadata.Topic, o batch.Options, r *batch.Record, keyless storage.Position,
-) (*write, error) {
+) (compaction.Appended, error) {
 	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
 	defer cancel()
 	var b batch.Builder
 	r.Time = storage.Time(s.deps.Now().UnixNano())
 	if err := b.Add(r, keyless); err != nil {
-		return nil, err
+		return compaction.Appended{}, err
 	}
 	w, err := buildWrite(&b, o)
 	if err != nil {
-		return nil, err
+		return compaction.Appended{}, err
 	}
 	newCall(s, t, []*write{w}, true).run(ctx)
-	return w, requireAllStored([]*write{w}, w.state != rejected)
+	at := compaction.Appended{Range: w.rangeID, Offset: w.base, Time: w.appendTime}
+	return at, requireAllStored([]*write{w}, w.state != rejected)
 }
 
 func buildWrite(b *batch.Builder, o batch.Options) (*write, error) {

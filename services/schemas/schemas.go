@@ -89,6 +89,15 @@ func (s *Service) Run(ctx context.Context) { s.builtIn.refresh.Run(ctx) }
 // UsesOutside reports whether records are decoded with another registry than the built-in one.
 func (s *Service) UsesOutside() bool { return s.deps.Outside != nil }
 
+// MayHaveSchemas is false if no record can be decoded, because the built-in registry is empty.
+func (s *Service) MayHaveSchemas(ctx context.Context) bool {
+	if s.UsesOutside() || s.deps.Store.CachedSchemas().CountBytes() > 0 {
+		return true
+	}
+	table, err := s.builtIn.readTable(ctx, time.Now())
+	return err != nil || table.CountBytes() > 0
+}
+
 // topicUses are the uses of a topic that show its schemas. An ACL can deny each separately.
 var topicUses = [][]access.Action{access.ToRead, access.ToWrite, {access.View, access.Manage}}
 

@@ -73,15 +73,15 @@ func (s *Service) recordFlush(ctx context.Context, mayFlush func(topic string) b
 	})
 }
 
-// erasureBackupTimeout is how long the start of an erasure waits for the bucket.
-const erasureBackupTimeout = 2 * time.Second
-
-// BackUpErasure tries to write the manifest of a topic with a new erasure, so that a restore
-// resumes the erasure. It reports whether it did. Otherwise the next periodic manifest has it.
-func (s *Service) BackUpErasure(ctx context.Context, t *metadata.Topic) bool {
-	ctx, cancel := context.WithTimeout(ctx, erasureBackupTimeout)
-	defer cancel()
-	return s.Manifests.WriteTrim(ctx, t.Name, t.UID) == nil
+// BackUpErasure writes the manifest of a topic with a new erasure, so that a restore resumes the
+// erasure. Errors: storage.ErrUnavailable.
+func (s *Service) BackUpErasure(ctx context.Context, t *metadata.Topic) error {
+	if err := s.Manifests.WriteTrim(ctx, t.Name, t.UID); err != nil {
+		return fmt.Errorf("the erasure has started, but a restore would bring the records back, because the manifest "+
+			"of topic %s could not be written (%s): repeat the erasure when the bucket is available: %w",
+			t.Name, storage.Text(err), storage.ErrUnavailable)
+	}
+	return nil
 }
 
 // UnfinishedError reports a flush that ended before completion.

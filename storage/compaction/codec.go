@@ -17,6 +17,7 @@ func (t *Topic) ToProto() *intrav1.TopicCompaction {
 		return nil
 	}
 	p := &intrav1.TopicCompaction{Attempt: t.Attempt, Finished: t.Finished, FinishTime: int64(t.FinishTime)}
+	p.Failed = t.Failed
 	for i := range t.Erasures {
 		p.Erasures = append(p.Erasures, t.Erasures[i].ToProto())
 	}
@@ -29,6 +30,7 @@ func (t *Topic) ToProto() *intrav1.TopicCompaction {
 // TopicFromProto is the inverse of Topic.ToProto.
 func TopicFromProto(p *intrav1.TopicCompaction) Topic {
 	t := Topic{Attempt: p.GetAttempt(), Finished: p.GetFinished(), FinishTime: storage.Time(p.GetFinishTime())}
+	t.Failed = p.GetFailed()
 	for _, e := range p.GetErasures() {
 		t.Erasures = append(t.Erasures, ErasureFromProto(e))
 	}
@@ -73,7 +75,7 @@ func (e *Erasure) ToProto() *intrav1.ErasureRecord {
 		RangeSeq: e.RangeSeq, Marker: uint64(e.Marker), RequestTime: int64(e.RequestTime), Rewritten: e.Rewritten,
 		CompleteTime: int64(e.CompleteTime), KeptObjects: e.KeptObjects, UnreachedBuckets: e.UnreachedBuckets,
 		MarkerState: uint32(e.MarkerState), MarkerRetention: int64(e.MarkerRetention),
-		Request: e.Request, Removed: e.Removed,
+		Request: e.Request, Removed: e.Removed, Search: uint32(e.Search), IsAtEnd: e.IsAtEnd,
 	}
 }
 
@@ -85,7 +87,7 @@ func ErasureFromProto(p *intrav1.ErasureRecord) Erasure {
 		RequestTime: storage.Time(p.GetRequestTime()), Rewritten: p.GetRewritten(),
 		CompleteTime: storage.Time(p.GetCompleteTime()), Remains: Remains{p.GetKeptObjects(), p.GetUnreachedBuckets()},
 		MarkerState: MarkerState(p.GetMarkerState()), MarkerRetention: storage.Time(p.GetMarkerRetention()),
-		Request: p.GetRequest(), Removed: p.GetRemoved(),
+		Request: p.GetRequest(), Removed: p.GetRemoved(), Search: SearchState(p.GetSearch()), IsAtEnd: p.GetIsAtEnd(),
 	}
 	copy(e.Key.Sum[:], p.GetDigest())
 	return e
@@ -97,7 +99,8 @@ func (r *Range) ToProto() *intrav1.RangeCompaction {
 		return nil
 	}
 	return &intrav1.RangeCompaction{
-		Clean: uint64(r.Clean), Wanted: uint64(r.Wanted), Aging: r.Aging.toProto(), Purged: r.Purged.toProto(),
+		Clean: uint64(r.Clean), Wanted: uint64(r.Wanted), Aging: r.Aging.ToProto(), Purged: r.Purged.ToProto(),
+		Plain: uint64(r.Plain),
 	}
 }
 
@@ -105,18 +108,20 @@ func (r *Range) ToProto() *intrav1.RangeCompaction {
 func RangeFromProto(p *intrav1.RangeCompaction) Range {
 	return Range{
 		Clean: storage.Offset(p.GetClean()), Wanted: storage.Offset(p.GetWanted()),
-		Aging: markFromProto(p.GetAging()), Purged: markFromProto(p.GetPurged()),
+		Aging: MarkFromProto(p.GetAging()), Purged: MarkFromProto(p.GetPurged()), Plain: storage.Offset(p.GetPlain()),
 	}
 }
 
-func (m Mark) toProto() *intrav1.TombstoneMark {
+// ToProto encodes m.
+func (m Mark) ToProto() *intrav1.TombstoneMark {
 	if m == (Mark{}) {
 		return nil
 	}
 	return &intrav1.TombstoneMark{Before: uint64(m.Before), Pass: m.Pass, Time: int64(m.Time)}
 }
 
-func markFromProto(p *intrav1.TombstoneMark) Mark {
+// MarkFromProto is the inverse of Mark.ToProto.
+func MarkFromProto(p *intrav1.TombstoneMark) Mark {
 	return Mark{storage.Offset(p.GetBefore()), p.GetPass(), storage.Time(p.GetTime())}
 }
 

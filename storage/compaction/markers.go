@@ -99,6 +99,17 @@ func (t *Topic) FindMarkerSet(e *Erasure) *MarkerSet {
 	return nil
 }
 
+// FindMarkerPass returns the pass that has removed the records before an expiring marker, or 0 if
+// they are still there.
+func (t *Topic) FindMarkerPass(r storage.RangeID, marker storage.Offset) uint32 {
+	for i := range t.Markers {
+		if len(t.Markers[i].Between(r, marker, marker+1)) > 0 {
+			return t.Markers[i].Pass
+		}
+	}
+	return 0
+}
+
 // HasRoomFor reports whether a new erasure with a marker retention stays within MaxRetentions.
 func (t *Topic) HasRoomFor(retention storage.Time) bool {
 	used := map[storage.Time]bool{retention: true}

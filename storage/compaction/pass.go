@@ -211,10 +211,9 @@ func (r *RangePass) RemoveMarkers(offsets []storage.Offset) { r.expired = offset
 // later record does not tell a consumer to delete its copies of the earlier ones.
 func (r *RangePass) SpareMarkers(offsets []storage.Offset) { r.spared = offsets }
 
-// SparesAny reports whether SpareMarkers has named an offset in [from, to).
-func (r *RangePass) SparesAny(from, to storage.Offset) bool {
-	i, _ := slices.BinarySearch(r.spared, from)
-	return i < len(r.spared) && r.spared[i] < to
+func (r *RangePass) isSpared(o storage.Offset) bool {
+	_, found := slices.BinarySearch(r.spared, o)
+	return found
 }
 
 func (r *RangePass) isExpired(o storage.Offset) bool {
@@ -261,7 +260,7 @@ func (r *RangePass) Classify(h *batch.Header, rec *batch.Record, o storage.Offse
 	// its key, because the ancestors of its range are clean as well.
 	isClean := o < r.from
 	supersedes := func(n uint32) bool { return (isClean || r.numberOf(o) < uint64(n)) && r.isRelatedTo(n) }
-	if r.pass.newest.contains(rec.Key, supersedes) && !(rec.Tombstone && r.SparesAny(o, o+1)) {
+	if r.pass.newest.contains(rec.Key, supersedes) && !(rec.Tombstone && r.isSpared(o)) {
 		return Superseded
 	}
 	// A tombstone must outlive the values that it deletes. Below purgeBefore, an earlier pass has

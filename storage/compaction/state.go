@@ -36,6 +36,9 @@ type Topic struct {
 	Erasures []Erasure
 	// Markers has the expiring markers of the rewritten erasures, oldest first.
 	Markers []MarkerSet
+	// Failed has the IDs of the newest erasures whose search has failed. It outlasts their entries,
+	// because an erasure that is no longer listed counts as complete.
+	Failed []uint64
 }
 
 // NextAttempt returns the number that follows Attempt.
@@ -72,6 +75,11 @@ func (t *Topic) erasuresFrom(first func(Erasure) bool) []Erasure {
 func (t *Topic) NeedsLevelRequests() bool {
 	return slices.ContainsFunc(t.Erasures, Erasure.NeedsLevelRequests) ||
 		slices.ContainsFunc(t.Markers, func(s MarkerSet) bool { return s.Retention != 0 })
+}
+
+// NeedsLevelScans reports whether t has any state of storage.LevelErasureScans.
+func (t *Topic) NeedsLevelScans() bool {
+	return len(t.Failed) > 0 || slices.ContainsFunc(t.Erasures, Erasure.NeedsLevelScans)
 }
 
 // Removals counts erased values by Erasure.Request. Its zero value is empty.
@@ -120,6 +128,22 @@ type Erasure struct {
 	// MarkerRetention applies to the marker instead of the topic's policy, unless it is 0 or
 	// DefaultRetention.
 	MarkerRetention storage.Time
+	// Search is set in the last erasure of a call that has erased a key only as plain text. The
+	// marker has that text.
+	Search SearchState
+	// IsAtEnd means that Marker is the offset that the range was to use next. A mirror has no offset
+	// to spare for a marker.
+	IsAtEnd bool
+}
+
+// NeedsLevelScans reports whether e has any field of storage.LevelErasureScans.
+func (e Erasure) NeedsLevelScans() bool { return e.Search != SearchNone || e.IsAtEnd }
+
+// Appended says where and when a broker has appended a marker or a checkpoint.
+type Appended struct {
+	Range  storage.RangeID
+	Offset storage.Offset
+	Time   storage.Time
 }
 
 // NeedsLevelRequests reports whether e has any field of storage.LevelErasureRequests.
@@ -159,6 +183,8 @@ type Range struct {
 	Wanted storage.Offset
 	// Aging marks the tombstones that wait for their retention, and Purged those that may be gone.
 	Aging, Purged Mark
+	// Plain is the offset below which no key names a schema. A search for encodings resumes there.
+	Plain storage.Offset
 }
 
 // Mark stands for the tombstones of a range below an offset. The values that they delete were gone

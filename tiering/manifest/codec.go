@@ -30,7 +30,8 @@ const (
 	validatedVersion   = 8  // of a topic that overrides validation
 	level21Version     = 9  // of a topic with any state of feature level 21
 	level22Version     = 10 // of a topic with any state of feature level 22
-	newestTopicVersion = level22Version
+	level24Version     = 11 // of a topic with any state of feature level 24
+	newestTopicVersion = level24Version
 	heldVersion        = 2 // of a cluster with held changes
 	limitsVersion      = 3 // of a cluster with changes of limits that compacted topics inherit
 	factorVersion      = 4 // of a cluster with a built-in replication factor
@@ -133,6 +134,8 @@ func topicVersion(level storage.Level) uint16 {
 		return level21Version
 	case storage.LevelInheritedHolds:
 		return level22Version
+	case storage.LevelErasureScans:
+		return level24Version
 	}
 	panic(fmt.Sprintf("manifest: topicVersion has no case for feature level %d", level))
 }

@@ -7,7 +7,7 @@ import { useParam } from "../lib/location";
 import { parseDuration } from "../lib/units";
 import { Warnings } from "../policies/ReviewChange";
 import { ActionForm, type Fields } from "../ui/Dialog";
-import { Checkbox, Facts, Notice, TextField } from "../ui/elements";
+import { Facts, Notice, TextField } from "../ui/elements";
 import { exactKeyHint, isHexKey, parseExactKey } from "./filter";
 import { scanning } from "./keys";
 import { producedEvent } from "./Produce";
@@ -17,7 +17,7 @@ async function startErasure(topic: string, uid: string, field: Fields): Promise<
   const markerRetention = field("retention") ? { seconds: parseDuration(field("retention")) / 10n ** 9n } : undefined;
   const request = { topic, uid, markerRetention };
   if (!isHexKey(field("key"))) {
-    const search = { decodedKey: key, keyType: field("type").trim(), scan: field("scan") === "on" };
+    const search = { decodedKey: key, keyType: field("type").trim() };
     return compaction.eraseKey({ ...request, ...search }, scanning);
   }
   const { forms, warnings } = await compaction.eraseKey({ ...request, key, dryRun: true }, slow);
@@ -65,7 +65,6 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
         name="retention"
         hint="Such as 3d. By default, the policy's tombstone_retention, or else a week."
       />
-      <Checkbox label="Scan the whole topic, even if its keys seem to have no schema" name="scan" />
     </ActionForm>
   );
 }

@@ -1,17 +1,22 @@
 package scenarios
 
 import (
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/schemaclient"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 func avroString(id int32, s string) []byte { return append(frame(id, byte(2*len(s))), s...) }
@@ -73,16 +78,12 @@ func TestProgramErasesAKeyInEveryEncoding(t *testing.T) {
 		}
 		found := call(f, f.fetcher().ResolveKey, &v1.ResolveKeyRequest{Topic: topic, DecodedKey: text("anna")})
 		f.requireTexts([]*v1.FetchedRecord{found.GetRecord()}, "last")
-		for _, key := range []string{"anna", `"anna"`} {
-			req := &v1.EraseKeyRequest{Topic: topic, Key: text(key)}
-			f.requireKeyProblem(req, v1.KeyProblem_OTHER_ENCODINGS, "decoded_key")
-		}
 		for i, step := range []struct {
 			req  *v1.EraseKeyRequest
 			want uint64
 		}{
 			{&v1.EraseKeyRequest{Topic: topic, Key: data([]byte("anna"))}, 0},
-			{&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}, 3},
+			{&v1.EraseKeyRequest{Topic: topic, Key: text("anna")}, 3},
 			{&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}, 0},
 			{&v1.EraseKeyRequest{Topic: topic, Key: text("nobody")}, 0},
 		} {
@@ -111,7 +112,6 @@ func TestErasureFindsARareEncodingAndSparesOtherKeys(t *testing.T) {
 		rare := []client.Record{{Key: frame(id, 2*7)}, {Key: []byte("2")}, {Key: []byte("2"), Headers: header}}
 		f.produceInOrder(filler, rare, filler)
 
-		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, Key: text("7")}, v1.KeyProblem_OTHER_ENCODINGS, "")
 		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("25")}, v1.KeyProblem_SHARED_BYTES, "")
 		if got := f.eraseAndCount(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("7")}); got != 1 {
 			f.t.Errorf("the erasure has removed %d records, want 1", got)
@@ -133,6 +133,103 @@ func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
 
 		unknown := []client.Record{{Key: avroString(id+1, "ben")}, {Key: []byte("ben")}}
 		f.produceInOrder(unknown, filler)
-		f.expect(0, "topic erase t --key ben --yes", "could not be decoded")
+		f.expect(1, "topic erase t --key ben --yes", "could not be decoded")
+	})
+}
+
+// hideEncodedKey puts a value of the key anna, with a schema, between plain keys. Then it makes the
+// segments unreadable, so that no call can finish its search.
+func (f *fixture) hideEncodedKey() (encoded []byte) {
+	f.setDefaults(&v1.PolicySettings{LocalRetentionMaxAge: maxAge(0)})
+	f.createTopic(topic, 2, "")
+	encoded = avroString(f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`}), "anna")
+	filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
+	f.produceInOrder(filler, []client.Record{{Key: encoded, Value: []byte("secret")}}, filler)
+	f.awaitEviction()
+	f.Sleep(2 * tiering.MaxSkew) // so that the value is clearly older than the erasure
+	objects, err := f.Cluster.Bucket.Objects(f.ctx)
+	f.must(err)
+	for key := range objects {
+		if strings.HasSuffix(key, ".seg") {
+			f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Get, Prefix: key})
+		}
+	}
+	f.produceInOrder(filler, []client.Record{{Key: []byte("anna"), Value: []byte("secret")}})
+	f.Running()[0].Restart() // it forgets the cached objects
+	return encoded
+}
+
+func TestErasureSearchesForEncodingsInTheBackground(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
+		f.hideEncodedKey()
+		f.expect(0, "topic erase t --key anna --yes", "not erased yet")
+		f.Running()[0].Restart()
+		f.expect(0, "topic describe t", "SEARCHING")
+		f.Cluster.Bucket.Heal()
+		f.until("the erasure is complete", func() bool {
+			return f.getCompaction().GetErasures()[0].GetState() == v1.Erasure_COMPLETE
+		})
+		records, _ := f.readAll(topic)
+		if slices.ContainsFunc(records, func(r client.Record) bool { return string(r.Value) == "secret" }) {
+			f.t.Error("the complete erasure has left a value")
+		}
+		if got := f.getCompaction().GetErasures()[0].GetRemovedRecords(); got != 2 {
+			f.t.Errorf("the erasure has removed %d records, want 2", got)
+		}
+	})
+}
+
+func TestSearchOfAnErasureRemovesNoLaterValue(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
+		encoded := f.hideEncodedKey()
+		f.expect(0, "topic erase t --key anna --yes")
+		f.produceInOrder([]client.Record{{Key: encoded, Value: []byte("later")}})
+		f.Cluster.Bucket.Heal()
+		var state v1.Erasure_State
+		f.until("the search has ended", func() bool {
+			state = f.getCompaction().GetErasures()[0].GetState()
+			return state != v1.Erasure_SEARCHING
+		})
+		if state != v1.Erasure_FAILED {
+			f.t.Errorf("the erasure is %v, want FAILED", state)
+		}
+		f.expect(0, "get t anna --decode", "later")
+		f.expect(0, "topic erase t --key anna --yes --wait", "is complete")
+		f.expect(3, "get t anna --decode")
+	})
+}
+
+func TestErasureThatARestoreWouldUndoIsNoSuccess(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		f.produceInOrder([]client.Record{{Key: []byte("anna")}})
+		f.flush()
+		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put})
+		_, err := f.Client.Compaction().EraseKey(f.ctx, &v1.EraseKeyRequest{Topic: topic, Key: text("anna")})
+		if err == nil || !strings.Contains(err.Error(), "repeat the erasure") {
+			f.t.Errorf("got %v, want the advice to repeat the erasure", err)
+		}
+		f.Cluster.Bucket.Heal()
+		f.expect(0, "topic erase t --key anna --yes --wait", "is complete")
+	})
+}
+
+func TestErasureInAMirrorKeepsItsOffsets(t *testing.T) {
+	inv.Covers(t, "INV-K4", "INV-B5")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		m := f.createMirror(0, 0, 7) // the last two partitions are empty
+		m.copy(0, 0, 4, copied(0, "a", "secret"), copied(1, "c", "kept"), copied(2, "b", "secret"), copied(3, "a", "secret"))
+		f.expect(0, "topic erase t --key a --yes")
+		f.expect(0, "topic erase t --key b --yes --wait", "is complete") // it ends at the same offsets
+		m.copy(0, 4, 5, copied(4, "a", "later"))
+		f.requireSameRecords(f.fetchAll(2), []*kgo.Record{m.records[1], m.records[4]})
+		bucket, err := f.Cluster.Bucket.Objects(f.ctx)
+		f.must(err)
+		found := slices.Concat(searchFiles(maps.All(bucket), "secret"), searchFiles(f.Brokers()[0].Data.Files(), "secret"))
+		if len(found) > 0 {
+			f.t.Errorf("the erased values are in %v", found)
+		}
 	})
 }

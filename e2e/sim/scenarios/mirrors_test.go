@@ -128,7 +128,7 @@ func TestMirrorAcceptsOnlyItsNextOffsets(t *testing.T) {
 			}
 		}
 		for _, line := range []string{
-			"topic update t --kafka-partitions 3", "topic update t --kafka-partitions 0 --yes", "topic erase t --key a --yes",
+			"topic update t --kafka-partitions 3", "topic update t --kafka-partitions 0 --yes",
 		} {
 			f.expect(5, line, "malachi mirror promote t")
 		}

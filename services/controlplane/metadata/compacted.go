@@ -48,12 +48,15 @@ type ReplaceSegments struct {
 	MarkerSet      int
 	// Erased is recorded with the replacement, so that a pass that stops loses no count.
 	Erased compaction.Removals
+	// Superseded stands for the erase markers that Entry lacks although they have not expired.
+	Superseded compaction.Mark
 }
 
 func (c ReplaceSegments) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_ReplaceSegments{ReplaceSegments: &intrav1.ReplaceSegments{
 		Range: rangeKey(c.Entry.ID.Range), Entry: segmentToProto(c.Entry), Purged: c.Purged,
 		RemovedMarkers: c.RemovedMarkers, MarkerSet: uint32(c.MarkerSet), Erased: c.Erased.ToProto(),
+		Superseded: c.Superseded.ToProto(),
 	}}
 }
 
@@ -107,6 +110,7 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	if c.Purged {
 		r.notePurge(r.Compaction.Aging.Before, r.Compaction.Aging.Pass)
 	}
+	r.notePurge(c.Superseded.Before, c.Superseded.Pass)
 	if c.RemovedMarkers {
 		return t.noteRemovedMarkers(r, &entry, c.MarkerSet)
 	}

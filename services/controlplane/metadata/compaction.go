@@ -24,6 +24,19 @@ func (c *Compact) Of() (string, storage.RangeID) {
 	return c.TopicName, storage.RangeID{Topic: c.Topic}
 }
 
+func (c *Compact) requiredLevel() storage.Level {
+	needsScans := false
+	switch step := c.Step.(type) {
+	case RequestErasure:
+		needsScans = step.NeedsLevelScans()
+	case ReplaceSegments:
+		needsScans = step.Superseded != compaction.Mark{}
+	case NotePlainKeys, EndSearch:
+		needsScans = true
+	}
+	return storage.LevelIf(needsScans, storage.LevelErasureScans)
+}
+
 // maxBytes leaves room for a step that lists every range.
 func (*Compact) maxBytes() int { return maxImportBytes }
 
@@ -46,8 +59,9 @@ func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
 		if entry := d.decodeSegment(s.ReplaceSegments.Entry, d.rangeID(s.ReplaceSegments.Range)); entry != nil {
 			c.Step = ReplaceSegments{
 				Entry: entry, Purged: s.ReplaceSegments.Purged, RemovedMarkers: s.ReplaceSegments.RemovedMarkers,
-				MarkerSet: int(s.ReplaceSegments.MarkerSet),
-				Erased:    compaction.RemovalsFromProto(s.ReplaceSegments.Erased),
+				MarkerSet:  int(s.ReplaceSegments.MarkerSet),
+				Erased:     compaction.RemovalsFromProto(s.ReplaceSegments.Erased),
+				Superseded: compaction.MarkFromProto(s.ReplaceSegments.Superseded),
 			}
 		}
 	case *intrav1.Compact_FinishPass:
@@ -64,6 +78,10 @@ func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
 		c.Step = CompleteErasures{s.CompleteErasures.Through, compaction.Remains{
 			KeptObjects: s.CompleteErasures.KeptObjects, UnreachedBuckets: s.CompleteErasures.UnreachedBuckets,
 		}}
+	case *intrav1.Compact_NotePlainKeys:
+		c.Step = NotePlainKeys{d.rangeID(s.NotePlainKeys.Range), storage.Offset(s.NotePlainKeys.Before)}
+	case *intrav1.Compact_EndSearch:
+		c.Step = EndSearch{s.EndSearch.Id, s.EndSearch.Failed}
 	}
 	d.bad = d.bad || c.Step == nil
 	return c
@@ -135,7 +153,8 @@ func (t *Topic) WantsPass() bool {
 // FirstDirty returns the first retained offset that no pass has compacted.
 func (r *Range) FirstDirty() storage.Offset { return max(r.Compaction.Clean, r.Start) }
 
-// RequestErasure adds an erasure. Only its key, its request and the fields of its marker are used.
+// RequestErasure adds an erasure. Only its key, its request, its search and the fields of its
+// marker are used.
 type RequestErasure struct{ compaction.Erasure }
 
 func (c RequestErasure) encodeTo(p *intrav1.Compact) {
@@ -147,7 +166,7 @@ func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	switch r := t.Range(id); {
 	case r == nil || !r.KeySlice().Holds(c.Key.Position):
 		return reject(OutcomeInvalid, "the key is not in this range")
-	case t.FindErasure(id, c.Marker) != nil:
+	case slices.ContainsFunc(all, c.repeats):
 		return Result{Outcome: OutcomeOK, Already: true}
 	case t.DeletionProtection:
 		return reject(OutcomeConflict, "the topic is protected")
@@ -158,7 +177,7 @@ func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	}
 	e := compaction.Erasure{
 		ID: 1, Key: c.Key, Timeline: c.Timeline, RangeSeq: c.RangeSeq, Marker: c.Marker, RequestTime: now,
-		Request: c.Request, MarkerRetention: c.MarkerRetention,
+		Request: c.Request, MarkerRetention: c.MarkerRetention, Search: c.Search, IsAtEnd: c.IsAtEnd,
 	}
 	// A pass can have applied the call's other erasures already.
 	if i := slices.IndexFunc(all, func(other compaction.Erasure) bool { return other.Request == c.Request }); i >= 0 {
@@ -174,6 +193,13 @@ func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	return Result{Outcome: OutcomeOK}
 }
 
+// repeats reports whether an erasure stems from the same request. A marker identifies it, whereas
+// the erasures of an idle mirror all end at one offset.
+func (c RequestErasure) repeats(e compaction.Erasure) bool {
+	hasSameEnd := e.Timeline == c.Timeline && e.RangeSeq == c.RangeSeq && e.Marker == c.Marker && e.IsAtEnd == c.IsAtEnd
+	return hasSameEnd && (!c.IsAtEnd || (e.Request == c.Request && e.Key == c.Key))
+}
+
 // FindErasure returns the erasure with a marker, or nil. It must not be modified.
 func (t *Topic) FindErasure(r storage.RangeID, marker storage.Offset) *compaction.Erasure {
 	for i, e := range t.Compaction.Erasures {
@@ -182,6 +208,44 @@ func (t *Topic) FindErasure(r storage.RangeID, marker storage.Offset) *compactio
 		}
 	}
 	return nil
+}
+
+// NotePlainKeys records that no key of a range before an offset names a schema.
+type NotePlainKeys struct {
+	Range  storage.RangeID
+	Before storage.Offset
+}
+
+func (c NotePlainKeys) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_NotePlainKeys{NotePlainKeys: &intrav1.NotePlainKeys{
+		Range: rangeKey(c.Range), Before: uint64(c.Before),
+	}}
+}
+
+func (c NotePlainKeys) applyTo(t *Topic, _ storage.Time) Result {
+	r := t.editRange(c.Range)
+	if r == nil {
+		return reject(OutcomeInvalid, "no such range")
+	}
+	was := r.Compaction.Plain
+	r.Compaction.Plain = max(was, min(c.Before, r.SealedEnd.Next()))
+	return Result{Outcome: OutcomeOK, Already: r.Compaction.Plain == was}
+}
+
+// EndSearch ends the search of an erasure.
+type EndSearch struct {
+	ID     uint64
+	Failed bool
+}
+
+func (c EndSearch) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_EndSearch{EndSearch: &intrav1.EndSearch{Id: c.ID, Failed: c.Failed}}
+}
+
+func (c EndSearch) applyTo(t *Topic, _ storage.Time) Result {
+	var wasRunning bool
+	t.Compaction, wasRunning = t.Compaction.WithSearchEnded(c.ID, c.Failed)
+	return Result{Outcome: OutcomeOK, Already: !wasRunning}
 }
 
 const (
@@ -285,6 +349,7 @@ func (c FinishPass) applyTo(t *Topic, now storage.Time) Result {
 	// The next attempt makes the unrecorded objects of this pass obsolete.
 	finished := compaction.Topic{
 		Attempt: c.Pass + 1, Finished: c.Pass, FinishTime: now, Erasures: erasures, Markers: t.Compaction.Markers,
+		Failed: t.Compaction.Failed,
 	}
 	t.Compaction = finished.WithMarkers(expiring)
 	return Result{Outcome: OutcomeOK}

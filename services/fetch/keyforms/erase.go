@@ -3,6 +3,7 @@ package keyforms
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -12,51 +13,79 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// SelectForErasure returns at least one form. It fails unless the forms hold all records of the key
-// that it can find, and no others. With acceptUndecoded, or if the keys seem plain, keys whose
-// schema is not available cause only a warning.
-func (k *Resolver) SelectForErasure(ctx context.Context, acceptUndecoded bool) ([]*v1.KeyForm, error) {
+// ErasureOptions say what an erasure may leave open.
+type ErasureOptions struct {
+	// AcceptUndecoded turns the refusal for keys whose schema is not available into a warning.
+	AcceptUndecoded bool
+	// MaySearchLater means that the erasure can call FindOtherForms in the background.
+	MaySearchLater bool
+}
+
+// Selection is what an erasure must remove.
+type Selection struct {
+	// Forms is not empty.
+	Forms []*v1.KeyForm
+	// HasHiddenText means that trimmed or expired records can also have the key as plain text. They
+	// get no marker, because consumers that deserialize keys would fail on it.
+	HasHiddenText bool
+	// NeedsSearch means that Forms has only the plain key, and that the topic may have others.
+	NeedsSearch bool
+}
+
+// SelectForErasure fails unless the selection holds all records of the key, and no others.
+func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out Selection, _ error) {
 	plain := []form{{Key: k.key.Text}}
-	if !k.query.Scan && k.query.Type == "" && k.seemsPlain(ctx) {
-		return formsToProto(plain), k.checkDecoded(true)
+	// A search in the background knows neither a type nor a consent.
+	if k.query.Type == "" {
+		isPlain, isCertain, err := k.checkPlain(ctx, o.MaySearchLater && !o.AcceptUndecoded)
+		if isPlain || err != nil {
+			return Selection{Forms: formsToProto(plain), NeedsSearch: !isCertain}, err
+		}
 	}
-	k.Warnings = nil // the scan replaces what the quick reads have found
-	k.undecoded = 0
 	forms, err := k.findForms(ctx, false)
 	if err != nil {
-		return nil, err
+		return out, err
 	}
 	if len(forms) == 0 {
 		k.warnOfAbsence()
 	}
-	if forms, err = k.addHiddenForms(ctx, forms); err != nil {
-		return nil, err
+	if forms, out.HasHiddenText, err = k.addHiddenForms(ctx, forms); err != nil {
+		return out, err
 	}
 	if len(forms) == 0 && k.query.Type != "" {
-		return nil, refuse(v1.KeyProblem_MISFIT, "the key fits no type with the full name %.200s", k.query.Type)
+		return out, refuse(v1.KeyProblem_MISFIT, "the key fits no type with the full name %.200s", k.query.Type)
 	}
 	if len(forms) == 0 {
 		forms = plain
 	}
 	if err := k.checkExclusive(ctx, forms); err != nil {
-		return nil, err
+		return out, err
 	}
-	return formsToProto(forms), k.checkDecoded(acceptUndecoded)
+	out.Forms = formsToProto(forms)
+	return out, k.checkDecoded(o.AcceptUndecoded)
 }
 
-// seemsPlain reports whether quick reads find no reason to scan a topic to its start.
-func (k *Resolver) seemsPlain(ctx context.Context) bool {
-	if k.probeKeys(ctx).isEncoded {
-		return false
+// checkPlain reports whether the topic shows no key with a schema, and whether it has read all
+// keys. Only with isBrief can it stop before that.
+func (k *Resolver) checkPlain(ctx context.Context, isBrief bool) (isPlain, isCertain bool, _ error) {
+	if p := k.probeKeys(ctx); p.isEncoded || p.isSubjectUnknown {
+		return false, false, nil
 	}
-	if value := k.findExactValue(ctx); value != nil && value.isEncoded() {
-		return false
-	}
-	// A plain value does not rule out other encodings of the same key.
-	ctx, cancel := withProbeTimeout(ctx)
+	survey, cancel := withProbeTimeout(ctx)
 	defer cancel()
-	forms, _ := k.searchEncodings(ctx) // it has warned of a failure
-	return !slices.ContainsFunc(forms, func(f form) bool { return !bytes.Equal(f.Key, k.key.Text) })
+	if !isBrief {
+		survey = ctx
+	}
+	isEncoded, err := k.source.SurveyKeys(survey)
+	switch {
+	case isEncoded || (err != nil && !isBrief):
+		return false, false, err
+	case err != nil: // the plain bytes could be another key's
+		value := k.findExactValue(ctx)
+		return value == nil || !value.isEncoded(), false, nil
+	}
+	k.describeText(ctx)
+	return true, true, nil
 }
 
 // findExactValue returns the newest value whose stored key is the key's text, or nil if a quick
@@ -68,62 +97,46 @@ func (k *Resolver) findExactValue(ctx context.Context) *record {
 	return found
 }
 
-// searchEncodings returns the forms that have a value. After an error, it returns those in the
-// part of the topic that was scanned.
-func (k *Resolver) searchEncodings(ctx context.Context) ([]form, error) {
-	forms, err := k.scanForms(ctx, false)
-	if err != nil {
-		k.warn(v1.KeyProblem_NOT_SCANNED, "topic %s was not searched to its start for encodings of the key",
-			k.query.Topic)
-	} else if len(forms) == 0 {
-		k.warnOfAbsence()
+// FindOtherForms completes a selection that NeedsSearch, whose plain key was erased at a time. It
+// fails with storage.ErrConflict unless the forms hold all other records of the key, and erasing
+// them now removes nothing else.
+func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.KeyForm, error) {
+	forms, err := k.findForms(ctx, false)
+	forms = slices.DeleteFunc(forms, func(f form) bool { return bytes.Equal(f.Key, k.key.Text) })
+	if err == nil {
+		err = k.checkExclusive(ctx, forms)
 	}
-	return slices.DeleteFunc(forms, func(f form) bool { return !f.HasValue }), err
-}
-
-// CheckText fails if erasing the key's text would complete, and leave all its records (INV-K6).
-func (k *Resolver) CheckText(ctx context.Context) error {
-	isEncoded := k.probeKeys(ctx).isEncoded
-	if isEncoded {
-		k.warnOfOtherEncodings()
+	if err == nil {
+		err = k.checkDecoded(false)
 	}
-	if k.findExactValue(ctx) != nil {
-		return nil
+	if isRefusal(err) || errors.Is(err, storage.ErrTooLarge) {
+		return nil, fmt.Errorf("%s: %w", storage.Text(err), storage.ErrConflict)
+	} else if err != nil {
+		return nil, err
 	}
-	// An erasure in a topic that shows no schemas must not depend on a long scan.
-	if !isEncoded {
-		var cancel context.CancelFunc
-		ctx, cancel = withProbeTimeout(ctx)
-		defer cancel()
+	if slices.ContainsFunc(forms, func(f form) bool { return f.valueTime.After(erased) }) {
+		return nil, fmt.Errorf("the key may have been written again in another encoding: %w", storage.ErrConflict)
 	}
-	forms, err := k.searchEncodings(ctx)
-	isOnlyEncoded := len(forms) > 0 && !hasForm(forms, k.key.Text)
-	switch {
-	case isOnlyEncoded:
-		return refuse(v1.KeyProblem_OTHER_ENCODINGS, "topic %s has this key only with a schema, so no record has "+
-			"these bytes: pass the key in decoded_key, or exact bytes in key.data", k.query.Topic)
-	case err != nil && isEncoded:
-		return fmt.Errorf("search for encodings of the key (key.data needs no search): %w", err)
-	}
-	return k.checkDecoded(true)
+	return formsToProto(forms), nil
 }
 
 // DescribeBytes returns the key's text as a form, with the header of its last record.
 func (k *Resolver) DescribeBytes(ctx context.Context) []*v1.KeyForm {
 	if k.probeKeys(ctx).isEncoded {
-		k.warnOfOtherEncodings()
+		k.warn(v1.KeyProblem_OTHER_ENCODINGS, "erasing exact bytes leaves any other encodings of the key")
 	}
+	return formsToProto([]form{k.describeText(ctx)})
+}
+
+// describeText is DescribeBytes without its probe. It warns if a quick lookup finds no record.
+func (k *Resolver) describeText(ctx context.Context) form {
 	ctx, cancel := withProbeTimeout(ctx)
 	defer cancel()
-	last, found, err := k.readLast(ctx, k.key.Text, time.Time{})
+	last, found, err := k.readLast(ctx, k.key.Text)
 	if err == nil && !found {
 		k.warnOfAbsence()
 	}
-	return formsToProto([]form{{Key: k.key.Text, Headers: last.Headers}})
-}
-
-func (k *Resolver) warnOfOtherEncodings() {
-	k.warn(v1.KeyProblem_OTHER_ENCODINGS, "erasing exact bytes leaves any other encodings of the key")
+	return form{Key: k.key.Text, Headers: last.Headers}
 }
 
 // warnOfAbsence is no refusal, because expired records can still need the erasure.
@@ -134,11 +147,11 @@ func (k *Resolver) warnOfAbsence() {
 // addHiddenForms adds the forms that trimmed or expired records can have to the result of
 // findForms: those of every version of the key subject, and of the encodings that other keys use.
 // It invents no others, not even the plain key, because a consumer can fail on the marker of an
-// encoding that it does not expect. It warns of what can remain.
-func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) ([]form, error) {
+// encoding that it does not expect. hasHiddenText is for Selection. It warns of what can remain.
+func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) (_ []form, hasHiddenText bool, _ error) {
 	sample, err := k.sampleKeys(ctx)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	if err := k.loadVersions(ctx); err != nil {
 		k.addUndecoded(1, storage.Text(err))
@@ -161,7 +174,7 @@ func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) ([]form, er
 		}
 		other, err := k.findOtherKey(ctx, f)
 		if err != nil {
-			return nil, err
+			return nil, false, err
 		}
 		if other == nil { // otherwise only another key is known to have these bytes
 			k.noteType(f.typeName)
@@ -169,14 +182,14 @@ func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) ([]form, er
 		}
 	}
 	if len(forms) == 0 && len(misfits) > 0 && k.query.Type == "" {
-		return nil, refuse(v1.KeyProblem_MISFIT, "the key has no record, and does not fit schema %d", misfits[0])
+		return nil, false, refuse(v1.KeyProblem_MISFIT, "the key has no record, and does not fit schema %d", misfits[0])
 	}
 	k.warnOfSpellings(misfits)
-	if mayBePlain && len(forms) > 0 && !hasForm(forms, k.key.Text) {
-		k.warn(v1.KeyProblem_PLAIN_REMAINS, "trimmed or expired records that have this key as plain text remain, "+
-			"because consumers that deserialize keys would fail on their tombstone")
+	if !mayBePlain || len(forms) == 0 || hasForm(forms, k.key.Text) || (record{Key: k.key.Text}).isEncoded() {
+		return forms, false, nil
 	}
-	return forms, nil
+	other, err := k.findOtherKey(ctx, form{Key: k.key.Text})
+	return forms, other == nil, err
 }
 
 // warnOfSpellings says why records of the key may decode to other JSON.

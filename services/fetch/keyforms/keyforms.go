@@ -4,7 +4,8 @@
 //
 //   - resolve.go and erase.go select the forms for each purpose.
 //   - probe.go finds out whether a topic's keys have schemas at all.
-//   - scan.go reads the whole topic, and lookup.go only the forms that predict.go expects.
+//   - scan.go reads the whole topic. For a caller who may not, lookup.go reads the forms that
+//     predict.go expects.
 //   - types.go keeps apart keys that have the same JSON, such as user 1 and order 1.
 //
 // It keeps no state between calls, and starts no goroutines. No error contains the key, because
@@ -13,7 +14,9 @@ package keyforms
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
@@ -28,6 +31,11 @@ type Source interface {
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 	// ReadOldest returns up to count of the oldest records, in the encoding DATA.
 	ReadOldest(ctx context.Context, count int) ([]*v1.FetchedRecord, error)
+	// SurveyKeys reports whether any key of the topic names a schema. It continues where earlier
+	// calls have stopped.
+	SurveyKeys(context.Context) (bool, error)
+	// MayHaveSchemas is false if the registry is known to be empty.
+	MayHaveSchemas(context.Context) bool
 	GetSchema(context.Context, *v1.GetSchemaRequest) (*v1.GetSchemaResponse, error)
 	NewDecoder(context.Context) *schema.Decoder
 }
@@ -45,8 +53,6 @@ type Query struct {
 	Text []byte
 	// Type, unless it is empty, excludes the keys whose type has another full name.
 	Type string
-	// Scan reads the whole topic even if a probe finds that unnecessary.
-	Scan bool
 }
 
 // Resolver finds the forms of one key, for one call.
@@ -87,6 +93,11 @@ func refuse(kind v1.KeyProblem_Kind, format string, args ...any) error {
 	return rpc.Fail(reason, map[string]string{"key_problem": kind.String()}, format, args...)
 }
 
+func isRefusal(err error) bool {
+	e, ok := errors.AsType[*rpc.Error](err)
+	return ok && e.Metadata["key_problem"] != ""
+}
+
 // form is one way in which a topic stores a key.
 type form struct {
 	Key []byte
@@ -96,7 +107,8 @@ type form struct {
 	// HasValue means that one of its records is not a tombstone.
 	HasValue bool
 
-	typeName string
+	typeName  string
+	valueTime time.Time // of its newest value
 }
 
 func hasValue(f form) bool { return f.HasValue }

@@ -12,7 +12,7 @@ import (
 const (
 	// sampleRecords are examined at each end of a topic.
 	sampleRecords = 100
-	// probeTimeout limits each read whose failure is only a warning.
+	// probeTimeout limits each read whose failure only leaves a question open.
 	probeTimeout = 3 * time.Second
 )
 
@@ -23,7 +23,9 @@ type probe struct {
 	isEncoded bool
 	// isLimited means that the caller may not read all keys.
 	isLimited bool
-	sample    []record
+	// isSubjectUnknown means that the registry has not responded.
+	isSubjectUnknown bool
+	sample           []record
 }
 
 // withProbeTimeout leaves most of a call's time to its other steps.
@@ -35,7 +37,7 @@ func withProbeTimeout(ctx context.Context) (context.Context, context.CancelFunc)
 	return context.WithTimeout(ctx, limit)
 }
 
-// probeKeys only warns of an outage, because most topics have no schemas.
+// probeKeys never fails. It can show that keys are encoded, but only a survey shows that none is.
 func (k *Resolver) probeKeys(ctx context.Context) *probe {
 	lookup, cancelLookup := withProbeTimeout(ctx)
 	defer cancelLookup()
@@ -44,20 +46,33 @@ func (k *Resolver) probeKeys(ctx context.Context) *probe {
 	defer cancelReading()
 	sample, sampleErr := k.sampleKeys(reading)
 	p := &probe{
-		isEncoded: subjectErr == nil || slices.ContainsFunc(sample, record.isEncoded),
-		isLimited: errors.Is(sampleErr, ErrLimited),
-		sample:    sample,
-	}
-	isSubjectUnknown := subjectErr != nil && !isAbsent(subjectErr)
-	isSampleUnknown := sampleErr != nil && !p.isLimited
-	if (isSubjectUnknown || isSampleUnknown) && !k.query.Scan {
-		k.warn(v1.KeyProblem_PARTIAL, "the registry or a part of the topic did not respond in time, "+
-			"so encodings of the key with a schema may be missed")
+		isEncoded:        subjectErr == nil || slices.ContainsFunc(sample, record.isEncoded),
+		isLimited:        errors.Is(sampleErr, ErrLimited),
+		isSubjectUnknown: subjectErr != nil && !isAbsent(subjectErr),
+		sample:           sample,
 	}
 	if p.isLimited && p.isEncoded {
 		k.warn(v1.KeyProblem_LIMITED, "the credential cannot read all keys, so other encodings of the key are not read")
 	}
 	return p
+}
+
+// mayBeEncoded is false only if no key that the caller can read decodes to another text. isBrief
+// limits the survey, for a caller to whom a scan may cost less.
+func (k *Resolver) mayBeEncoded(ctx context.Context, p *probe, isBrief bool) bool {
+	if p.isEncoded || p.isLimited {
+		return p.isEncoded || p.isSubjectUnknown
+	}
+	brief, cancel := withProbeTimeout(ctx)
+	defer cancel()
+	if !k.source.MayHaveSchemas(brief) {
+		return false
+	}
+	if isBrief {
+		ctx = brief
+	}
+	isEncoded, err := k.source.SurveyKeys(ctx)
+	return isEncoded || err != nil
 }
 
 // sampleKeys returns the keyed records at the ends of a topic. After an error, it returns those

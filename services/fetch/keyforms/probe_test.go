@@ -13,7 +13,7 @@ import (
 // emptyTopic is a topic without records, whose registry fails with an error, or hangs if it is nil.
 type emptyTopic struct {
 	Source
-	failure error
+	failure, surveyFailure error
 }
 
 func (emptyTopic) ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
@@ -28,18 +28,23 @@ func (e emptyTopic) GetSchema(ctx context.Context, _ *v1.GetSchemaRequest) (*v1.
 	return nil, ctx.Err()
 }
 
-func TestPlainKeyIsResolvedWithAWarningIfTheRegistryFails(t *testing.T) {
+func (emptyTopic) MayHaveSchemas(context.Context) bool { return true }
+
+func (e emptyTopic) SurveyKeys(context.Context) (bool, error) { return false, e.surveyFailure }
+
+func TestKeysCountAsPlainOnlyAfterAWholeSurvey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		for failure, want := range map[error]int{
-			nil: 1, storage.ErrUnavailable: 1, rpc.Fail(v1.Reason_SCHEMA_NOT_FOUND, nil, "no subject"): 0,
+		noSubject := rpc.Fail(v1.Reason_SCHEMA_NOT_FOUND, nil, "no subject")
+		for source, want := range map[emptyTopic]bool{
+			{}:                                false,
+			{failure: storage.ErrUnavailable}: false,
+			{failure: noSubject}:              false,
+			{failure: noSubject, surveyFailure: context.DeadlineExceeded}: true,
 		} {
-			k := &Resolver{source: emptyTopic{failure: failure}}
-			got, err := k.Resolve(t.Context(), &v1.ResolveKeyRequest{Purpose: v1.ResolveKeyRequest_TOMBSTONE})
-			if err != nil {
-				t.Fatalf("%v: got %v, want the plain key", failure, err)
-			}
-			if len(got.GetForms()) != 1 || len(got.GetWarnings()) != want {
-				t.Errorf("%v: got %v, want one form and %d warnings", failure, got, want)
+			k := &Resolver{source: source}
+			got, err := k.Resolve(t.Context(), &v1.ResolveKeyRequest{Purpose: v1.ResolveKeyRequest_PROBE})
+			if err != nil || got.GetHasEncodedKeys() != want {
+				t.Errorf("%v: got %v, %v, want has_encoded_keys %t", source, got, err, want)
 			}
 		}
 	})

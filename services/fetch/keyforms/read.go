@@ -90,11 +90,10 @@ func (k *Resolver) addGaps(gaps []*v1.Gap) {
 	}
 }
 
-// readLast returns the last record that has some bytes as its key, unless that is older than from.
-func (k *Resolver) readLast(ctx context.Context, key []byte, from time.Time) (last record, found bool, _ error) {
-	err := k.walk(ctx, newKeysRequest(&v1.Filter{Key: toPayload(key)}, 1), &from, func(m *v1.FetchedRecord) bool {
-		last = toRecord(m)
-		found = !last.AppendTime.Before(from)
+// readLast returns the last record that has some bytes as its key.
+func (k *Resolver) readLast(ctx context.Context, key []byte) (last record, found bool, _ error) {
+	err := k.walk(ctx, newKeysRequest(&v1.Filter{Key: toPayload(key)}, 1), nil, func(m *v1.FetchedRecord) bool {
+		last, found = toRecord(m), true
 		return false
 	})
 	return last, found, err

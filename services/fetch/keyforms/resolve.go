@@ -11,12 +11,13 @@ import (
 // Resolve serves the RPC. It takes the key from the resolver's query.
 func (k *Resolver) Resolve(ctx context.Context, req *v1.ResolveKeyRequest) (_ *v1.ResolveKeyResponse, err error) {
 	p := k.probeKeys(ctx)
-	out := &v1.ResolveKeyResponse{HasEncodedKeys: p.isEncoded}
 	wantsLast := req.GetPurpose() == v1.ResolveKeyRequest_PURPOSE_UNSPECIFIED
+	isProbe := req.GetPurpose() == v1.ResolveKeyRequest_PROBE
+	out := &v1.ResolveKeyResponse{HasEncodedKeys: k.mayBeEncoded(ctx, p, isProbe || wantsLast)}
 	var forms []form
 	switch {
-	case req.GetPurpose() == v1.ResolveKeyRequest_PROBE:
-	case !p.isEncoded && !k.query.Scan:
+	case isProbe:
+	case !out.HasEncodedKeys:
 		forms = []form{{Key: k.key.Text}}
 	case req.GetPurpose() == v1.ResolveKeyRequest_TOMBSTONE:
 		forms, err = k.selectForTombstones(ctx)
@@ -58,11 +59,10 @@ func (k *Resolver) readWhole(
 
 // selectForRead returns the forms that have records, the most recently written first.
 func (k *Resolver) selectForRead(ctx context.Context, p *probe, onlyNewest bool) (forms []form, err error) {
-	scans := k.query.Scan || !k.canPredict(ctx, p)
-	if scans {
-		forms, err = k.findForms(ctx, onlyNewest)
+	if p.isLimited {
+		forms, err = k.lookUpForms(ctx)
 	} else {
-		forms, err = k.lookUpForms(ctx, p, onlyNewest)
+		forms, err = k.findForms(ctx, onlyNewest)
 	}
 	if err != nil {
 		return nil, err
@@ -79,9 +79,6 @@ func (k *Resolver) selectForRead(ctx context.Context, p *probe, onlyNewest bool)
 	}
 	if len(forms) > 0 {
 		return forms, k.checkDecoded(true)
-	}
-	if !scans && !p.isLimited {
-		k.warn(v1.KeyProblem_NOT_SCANNED, "only the usual encodings of the key were looked up")
 	}
 	if _, misfit := k.guessForm(); misfit != nil {
 		k.warn(v1.KeyProblem_MISFIT, "%s", storage.Text(misfit))

@@ -80,7 +80,7 @@ func (k *Resolver) findForms(ctx context.Context, onlyNewest bool) ([]form, erro
 	for i := range forms {
 		f := &forms[i]
 		// A lookup knows which partition decides, and also finds a tombstone without a header.
-		last, found, err := k.readLast(ctx, f.Key, time.Time{})
+		last, found, err := k.readLast(ctx, f.Key)
 		if err != nil {
 			return nil, err
 		} else if found && k.owns(&last) {
@@ -153,6 +153,9 @@ func (k *Resolver) addRecord(f *form, r *record) {
 		f.typeName = s.TypeName
 	}
 	f.HasValue = f.HasValue || !r.Tombstone
+	if !r.Tombstone && r.AppendTime.After(f.valueTime) {
+		f.valueTime = r.AppendTime
+	}
 }
 
 // checkExclusive fails if deleting a form would delete another key too.

@@ -40,6 +40,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // Config of a Service. Zero sizes take their defaults.
@@ -73,10 +74,10 @@ type Appender interface {
 	// AppendMarker appends an erase marker to a range or a successor, and returns its location.
 	AppendMarker(
 		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
-	) (storage.RangeID, storage.Offset, error)
+	) (compaction.Appended, error)
 	// Checkpoint makes a range's primary write its producer table to the open segment.
 	// It returns the location of a batch that consumers do not see.
-	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) (storage.RangeID, storage.Offset, error)
+	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) (compaction.Appended, error)
 	// FindHolders searches a topic with several partitions for a key. It returns
 	// storage.ErrTooLarge if the search is incomplete.
 	FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error)
@@ -92,6 +93,7 @@ type Store interface {
 // Broker holds the collaborators that are not part of tiered storage.
 type Broker struct {
 	Appender
+	Searcher
 	Store Store
 	// FinishReplicas seals the local replicas of sealed segments.
 	FinishReplicas func(context.Context)
@@ -160,9 +162,10 @@ type task struct {
 }
 
 const (
-	taskRoll  = "seal the open segments"
-	taskPass  = "rewrite the segments"
-	taskPurge = "delete the copies of erased records"
+	taskRoll   = "seal the open segments"
+	taskSearch = "search for encodings of erased keys"
+	taskPass   = "rewrite the segments"
+	taskPurge  = "delete the copies of erased records"
 
 	firstRetry, lastRetry = time.Second, 5 * time.Minute
 )
@@ -185,6 +188,7 @@ func (s *Service) Run(ctx context.Context) {
 		s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 			next := s.findNextDue(t)
 			if next == workqueue.Again {
+				s.attempt(ctx, t, taskSearch, s.runSearches)
 				s.attempt(ctx, t, taskPass, s.runPass)
 			}
 			return next
@@ -217,7 +221,7 @@ func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
 	}
 	p := makePlan(s.inputOf(t))
 	if p.isDue() || len(p.roll) > 0 || len(t.Compaction.Incomplete()) > 0 ||
-		slices.ContainsFunc([]string{taskRoll, taskPass, taskPurge}, func(kind string) bool {
+		slices.ContainsFunc([]string{taskRoll, taskSearch, taskPass, taskPurge}, func(kind string) bool {
 			return s.findFailure(task{t.UID, kind}) != nil
 		}) {
 		return workqueue.Again
@@ -265,7 +269,7 @@ func isWait(err error) bool { return errors.As(err, new(*sweep.WaitError)) }
 
 // describeDelays returns the first failure among a topic's tasks, and what they wait for, or "".
 func (s *Service) describeDelays(uid storage.TopicUID) (failure, wait string) {
-	for _, kind := range []string{taskPass, taskRoll, taskPurge} {
+	for _, kind := range []string{taskSearch, taskPass, taskRoll, taskPurge} {
 		delay := s.findFailure(task{uid, kind})
 		if delay == nil {
 			continue

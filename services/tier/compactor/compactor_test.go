@@ -89,7 +89,7 @@ func TestRepeatedRequestsWaitOnlyForNewRecords(t *testing.T) {
 			}
 		}
 		request(2)
-		_, _, err := f.Checkpoint(t.Context(), f.topic(), f.topic().Ranges()[0])
+		_, err := f.Checkpoint(t.Context(), f.topic(), f.topic().Ranges()[0])
 		f.must(err)
 		request(2)
 		f.write("b")

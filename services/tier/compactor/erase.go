@@ -9,8 +9,12 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -29,12 +33,12 @@ const (
 // Errors: storage.ErrConflict with the obstacle, ErrTopicNotFound, ErrUnavailable.
 func (s *Service) CheckErasable(ctx context.Context, name string, uid storage.TopicUID) (*metadata.Topic, error) {
 	t, err := s.readRewritable(ctx, name, uid)
+	level := s.topics.CachedState().Level // readRewritable has read it
 	switch {
 	case err != nil:
 		return nil, err
-	case t.IsMirror():
-		return nil, fmt.Errorf("an erasure writes a marker, so erase the key in the source, and again here after the "+
-			"promotion: %w", t.CheckNotMirror())
+	case t.IsMirror() && level < storage.LevelErasureScans:
+		return nil, &controlplane.LevelError{Needs: storage.LevelErasureScans, Cluster: level}
 	case t.DeletionProtection:
 		return nil, fmt.Errorf("topic %s is protected: to erase a key, "+
 			"run `malachi topic update %s --deletion-protection=false` first: %w", name, name, storage.ErrConflict)
@@ -53,10 +57,28 @@ func listCandidates(t *metadata.Topic, key []byte) []*metadata.Range {
 	return []*metadata.Range{t.RangeAt(storage.PositionOfKey(key))}
 }
 
-// Key is one stored form of a key. The headers are for its markers.
+// Key is one stored form of a key.
 type Key struct {
-	Bytes   []byte
+	Bytes []byte
+	// Headers are for its markers.
 	Headers []batch.RecordHeader
+	// IsHidden means that only trimmed or expired records can have the form, so it gets no marker.
+	IsHidden bool
+	// NeedsSearch means that the form is plain text, and that the topic may have others. It must be
+	// the only form of its call, in a topic that is not a mirror.
+	NeedsSearch bool
+}
+
+// KeysOf returns the keys that erase some forms.
+func KeysOf(forms []*v1.KeyForm) []Key {
+	keys := make([]Key, len(forms))
+	for i, f := range forms {
+		keys[i].Bytes = f.GetKey()
+		if value := f.GetKeySchemaHeader(); len(value) > 0 {
+			keys[i].Headers = []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: value}}
+		}
+	}
+	return keys
 }
 
 // Erase starts the erasure of all records that some keys have now, and returns its ID. t must come
@@ -67,47 +89,117 @@ type Key struct {
 func (s *Service) Erase(
 	ctx context.Context, t *metadata.Topic, markerRetention time.Duration, keys ...Key,
 ) (id uint64, err error) {
-	needed := len(keys) * len(listCandidates(t, nil))
-	if len(t.Compaction.Incomplete())+needed > compaction.MaxErasures {
-		return 0, fmt.Errorf("the key's encodings need %d erasures, and topic %s can have only %d at a time: "+
-			"erase the forms of a dry run one by one: %w", needed, t.Name, compaction.MaxErasures, storage.ErrConflict)
-	}
 	// Without room for the default, the marker follows only the policy, which is better than a
 	// refusal.
 	if markerRetention == 0 && t.Compaction.HasRoomFor(compaction.DefaultRetention) {
 		markerRetention = time.Duration(compaction.DefaultRetention)
 	}
-	request := max(rand.Uint64(), 1)
+	return s.startErasures(ctx, t, max(rand.Uint64(), 1), markerRetention, keys)
+}
+
+// startErasures is Erase for a new or an existing request.
+func (s *Service) startErasures(
+	ctx context.Context, t *metadata.Topic, request uint64, markerRetention time.Duration, keys []Key,
+) (id uint64, err error) {
+	needed := len(keys) * len(listCandidates(t, nil))
+	if len(t.Compaction.Incomplete())+needed > compaction.MaxErasures {
+		return 0, fmt.Errorf("the key's encodings need %d erasures, and topic %s can have only %d at a time: "+
+			"erase the forms of a dry run one by one: %w", needed, t.Name, compaction.MaxErasures, storage.ErrConflict)
+	}
 	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
-	var erasures []compaction.Erasure
-	for _, key := range keys {
-		ends, err := s.appendMarkers(ctx, t, key.Bytes, key.Headers)
-		if err != nil {
-			return 0, err
-		}
-		for _, e := range ends {
-			e.Request = request
-			e.MarkerRetention = storage.Time(markerRetention)
-			erasures = append(erasures, e)
-		}
-	}
-	if err := runEach(ctx, len(erasures), func(ctx context.Context, i int) error {
-		return s.propose(ctx, t, metadata.RequestErasure{Erasure: erasures[i]})
-	}); err != nil {
+	erasures, lastMarked, err := s.endHistories(ctx, t, keys)
+	if err != nil {
 		return 0, err
 	}
-	if t, err = s.readTopic(ctx, t.Name, t.UID); err != nil {
+	record := func(ctx context.Context, e compaction.Erasure) error {
+		e.Request, e.MarkerRetention = request, storage.Time(markerRetention)
+		return s.propose(ctx, t, metadata.RequestErasure{Erasure: e})
+	}
+	// The erasure with the search needs the key from its marker, and the ID that the caller waits for.
+	last := max(0, slices.IndexFunc(erasures, func(e compaction.Erasure) bool {
+		return e.MarkerState == compaction.MarkerExpiring
+	}))
+	if keys[0].NeedsSearch {
+		erasures[last].Search = compaction.SearchRunning
+	}
+	others := slices.Concat(erasures[:last], erasures[last+1:])
+	err = runEach(ctx, len(others), func(ctx context.Context, i int) error { return record(ctx, others[i]) })
+	if err == nil {
+		err = record(ctx, erasures[last])
+	}
+	if err == nil && t.Partitions.Count > 1 && lastMarked > 0 {
+		err = s.awaitClocks(ctx, t, t.Owners(), lastMarked)
+	}
+	if err == nil {
+		t, err = s.readTopic(ctx, t.Name, t.UID)
+	}
+	if err != nil {
 		return 0, err
 	}
-	for _, requested := range erasures {
-		if e := t.FindErasure(requested.Range(t.UID), requested.Marker); e != nil { // otherwise it is complete
-			id = max(id, e.ID)
+	for _, e := range slices.Backward(t.Compaction.Erasures) {
+		if e.Request == request {
+			return e.ID, nil
 		}
-	}
-	if id > 0 {
-		return id, nil
 	}
 	return 0, fmt.Errorf("the erasure is no longer listed: %w", storage.ErrOutcomeUnknown)
+}
+
+// endHistories returns the ends of some keys' histories in each range that can hold them, and the
+// time of the last marker, or 0.
+func (s *Service) endHistories(
+	ctx context.Context, t *metadata.Topic, keys []Key,
+) (erasures []compaction.Erasure, lastMarked storage.Time, _ error) {
+	if t.IsMirror() {
+		erasures, err := s.findCopiedEnds(ctx, t, keys)
+		return erasures, 0, err
+	}
+	for _, key := range keys {
+		ends, err := s.appendMarkers(ctx, t, key)
+		if err != nil {
+			return nil, 0, err
+		}
+		for _, end := range ends {
+			erasures = append(erasures, compaction.Erasure{
+				Key: compaction.DigestOf(key.Bytes), Timeline: end.Range.Timeline, RangeSeq: end.Range.Seq,
+				Marker: end.Offset, MarkerState: end.state,
+			})
+			if end.state == compaction.MarkerExpiring {
+				lastMarked = max(lastMarked, end.Time)
+			}
+		}
+	}
+	return erasures, lastMarked, nil
+}
+
+// findCopiedEnds ends the histories in a mirror after the records that it has now. All of its
+// offsets belong to the source, so it can take neither a marker nor a checkpoint.
+func (s *Service) findCopiedEnds(
+	ctx context.Context, t *metadata.Topic, keys []Key,
+) (erasures []compaction.Erasure, err error) {
+	if _, err := s.deps.Roll(ctx, t.Name); err != nil {
+		return nil, err
+	}
+	if t, err = s.readTopic(ctx, t.Name, t.UID); err != nil {
+		return nil, err
+	}
+	if !t.IsMirror() {
+		return nil, fmt.Errorf("topic %s was promoted during the call: %w", t.Name, storage.ErrUnavailable)
+	}
+	for _, key := range keys {
+		for _, r := range listCandidates(t, key.Bytes) {
+			erasures = append(erasures, compaction.Erasure{
+				Key: compaction.DigestOf(key.Bytes), Timeline: r.ID.Timeline, RangeSeq: r.ID.Seq,
+				Marker: r.SealedEnd.Next(), MarkerState: compaction.MarkerNone, IsAtEnd: true,
+			})
+		}
+	}
+	return erasures, nil
+}
+
+// historyEnd is the marker or the checkpoint before which an erasure removes a range's records.
+type historyEnd struct {
+	compaction.Appended
+	state compaction.MarkerState
 }
 
 // appendMarkers ends a key's history in each range that can hold it, and returns those ends.
@@ -115,52 +207,85 @@ func (s *Service) Erase(
 // Partitions have no mutual order, so a tombstone in one that does not hold the key could remove
 // the key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers
 // do not see. Those batches precede the search, so that no record is erased without a tombstone.
-func (s *Service) appendMarkers(
-	ctx context.Context, t *metadata.Topic, key []byte, headers []batch.RecordHeader,
-) ([]compaction.Erasure, error) {
-	ranges := listCandidates(t, key)
-	erasures := make([]compaction.Erasure, len(ranges))
-	endAt := func(i int, r storage.RangeID, o storage.Offset, state compaction.MarkerState) {
-		erasures[i] = compaction.Erasure{
-			Key:         compaction.DigestOf(key),
-			Timeline:    r.Timeline,
-			RangeSeq:    r.Seq,
-			Marker:      o,
-			MarkerState: state,
-		}
-	}
-	var marked []int32 // the partitions that get a tombstone; nil for all ranges
-	if t.Partitions.Count > 1 {
-		if err := runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
-			r, o, err := s.deps.Broker.Checkpoint(ctx, t, ranges[i])
-			endAt(i, r, o, compaction.MarkerNone)
+func (s *Service) appendMarkers(ctx context.Context, t *metadata.Topic, key Key) ([]historyEnd, error) {
+	ranges := listCandidates(t, key.Bytes)
+	ends := make([]historyEnd, len(ranges))
+	marked := ranges
+	var latest storage.Time // of the records that are erased, if the topic has several partitions
+	if t.Partitions.Count > 1 || key.IsHidden {
+		err := runEach(ctx, len(ranges), func(ctx context.Context, i int) (err error) {
+			ends[i].state = compaction.MarkerNone
+			ends[i].Appended, err = s.deps.Broker.Checkpoint(ctx, t, ranges[i])
 			return err
-		}); err != nil {
+		})
+		if err != nil || key.IsHidden {
+			return ends, err
+		}
+		for _, end := range ends {
+			latest = max(latest, end.Time)
+		}
+		if marked, err = s.selectMarked(ctx, t, key.Bytes); err != nil {
 			return nil, err
 		}
-		switch holders, err := s.deps.Broker.FindHolders(ctx, t, key); {
-		case errors.Is(err, storage.ErrTooLarge): // an erased row must not stay in a consumer's table
-			s.deps.Logger.WarnContext(ctx, "the search for an erased key is incomplete, so every partition gets a "+
-				"tombstone; set key_index in the topic's policy", "topic", t.Name)
-		case err != nil:
+		if err := s.awaitClocks(ctx, t, marked, latest); err != nil {
 			return nil, err
-		default:
-			home, others := holders.PlanTombstone()
-			marked = others
-			if home {
-				marked = append(marked, t.Partitions.HomeOf(key))
-			}
 		}
 	}
-	return erasures, runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
-		if marked != nil && !slices.Contains(marked, ranges[i].Partition.Number) {
+	return ends, runEach(ctx, len(ranges), func(ctx context.Context, i int) (err error) {
+		if !slices.Contains(marked, ranges[i]) {
 			return nil
 		}
-		r, o, err := s.deps.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
-		endAt(i, r, o, compaction.MarkerExpiring)
+		ends[i].state = compaction.MarkerExpiring
+		ends[i].Appended, err = s.deps.Broker.AppendMarker(ctx, t, ranges[i], key.Bytes, key.Headers...)
+		if err == nil && !follows(ends[i].Time, latest) {
+			return fmt.Errorf("a partition has moved to a broker whose clock is behind: %w", storage.ErrUnavailable)
+		}
 		return err
 	})
 }
+
+// selectMarked returns the partitions that get a key's marker.
+func (s *Service) selectMarked(ctx context.Context, t *metadata.Topic, key []byte) ([]*metadata.Range, error) {
+	holders, err := s.deps.Broker.FindHolders(ctx, t, key)
+	if errors.Is(err, storage.ErrTooLarge) { // an erased row must not stay in a consumer's table
+		s.deps.Logger.WarnContext(ctx, "the search for an erased key is incomplete, so every partition gets a "+
+			"tombstone; set key_index in the topic's policy", "topic", t.Name)
+		return t.Owners(), nil
+	} else if err != nil {
+		return nil, err
+	}
+	home, numbers := holders.PlanTombstone()
+	if home {
+		numbers = append(numbers, t.Partitions.HomeOf(key))
+	}
+	return slices.DeleteFunc(slices.Clone(t.Owners()), func(r *metadata.Range) bool {
+		return !slices.Contains(numbers, r.Partition.Number)
+	}), nil
+}
+
+// awaitClocks returns once the next record of each range gets an append time that follows a time.
+//
+// A table can order the rows of other partitions and a marker only by those times, which come from
+// different brokers. A marker must therefore follow the erased records on every clock, and precede
+// all that is written after the call (INV-I2).
+func (s *Service) awaitClocks(
+	ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, after storage.Time,
+) error {
+	return runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
+		for {
+			probe, err := s.deps.Broker.Checkpoint(ctx, t, ranges[i])
+			if err != nil || follows(probe.Time, after) {
+				return err
+			}
+			if err := pause.For(ctx, time.Duration(after-probe.Time)+time.Millisecond); err != nil {
+				return err
+			}
+		}
+	})
+}
+
+// follows reports whether a is later than b even in a table, which stores microseconds.
+func follows(a, b storage.Time) bool { return a-b >= storage.Time(time.Microsecond) }
 
 // completeErasures deletes every copy of the records that a pass has erased. The brokers go first,
 // so that none of them is still writing an object when the buckets are listed.

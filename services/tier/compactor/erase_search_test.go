@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/api/rpc"
@@ -14,6 +16,8 @@ import (
 	"github.com/malachilog/malachi/services/tier/compactor"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // failingSearch finds no partition that holds a key.
@@ -78,5 +82,50 @@ func TestErasureWithAFailedSearchDeletesNothing(t *testing.T) {
 			t.Errorf("%d erasures have started: %v", n, err)
 		}
 		f.expectLast("k", "kept")
+	})
+}
+
+// skewedClocks gives each partition its own clock, and records the time of the last marker.
+type skewedClocks struct {
+	compactor.Appender
+	skews  map[int32]time.Duration
+	marked storage.Time
+}
+
+func (s *skewedClocks) read(partition int32) storage.Time {
+	return storage.Time(time.Now().Add(s.skews[partition]).UnixNano())
+}
+
+func (s *skewedClocks) Checkpoint(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range,
+) (compaction.Appended, error) {
+	at, err := s.Appender.Checkpoint(ctx, t, r)
+	at.Time = s.read(r.Partition.Number)
+	return at, err
+}
+
+func (s *skewedClocks) AppendMarker(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
+) (compaction.Appended, error) {
+	at, err := s.Appender.AppendMarker(ctx, t, r, key, headers...)
+	at.Time = s.read(r.Partition.Number)
+	s.marked = at.Time
+	return at, err
+}
+
+func TestMarkerLiesBetweenOldAndNewRecordsOnEveryClock(t *testing.T) {
+	inv.Covers(t, "INV-I2")
+	bubble(t, func(t *testing.T, f *fixture) {
+		holder := f.putAwayFromHome("k", "old")
+		ahead, behind := (holder+1)%3, (holder+2)%3
+		clocks := &skewedClocks{Appender: f.World, skews: map[int32]time.Duration{
+			ahead: 20 * time.Second, behind: -20 * time.Second,
+		}}
+		f.Brokers[BrokerA].Compaction.Appender = clocks
+		old := clocks.read(ahead)
+		_, err := f.service().Erase(t.Context(), f.topic(), 0, compactor.Key{Bytes: []byte("k")})
+		if next := clocks.read(behind); err != nil || clocks.marked <= old || next <= clocks.marked {
+			t.Errorf("the marker has the time %d, want one between %d and %d: %v", clocks.marked, old, next, err)
+		}
 	})
 }

@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -124,11 +125,32 @@ func (p *plan) planMarkers() {
 
 // listSparedMarkers returns the markers of a range that a later record must not supersede. With
 // Kafka partitions, that record can be in another one, and a consumer that reads the marker after
-// it deletes a live key (INV-F5). Such a marker is therefore spared only for a consumer group.
+// it deletes a live key (INV-F5). Such a marker is therefore spared only for a consumer group, and
+// other consumers get a gap: see findGap.
 func (p *plan) listSparedMarkers(r *rangePlan) []storage.Offset {
 	return slices.DeleteFunc(p.topic.Compaction.ListExpiringMarkers(r.ID), func(o storage.Offset) bool {
 		return p.topic.IsPinned() && !p.hasGroupBefore(r, o+1)
 	})
+}
+
+// findGap returns the mark that tells consumers of a superseded record, if that is an expiring
+// marker. The later record does not make them delete their copies of the erased ones.
+func (p *pass) findGap(w *rangeWork, superseded storage.Offset) compaction.Mark {
+	if !w.hasMarkerBetween(superseded, superseded+1) || p.topics.CachedState().Level < storage.LevelErasureScans {
+		return compaction.Mark{}
+	}
+	erasedBy := cmp.Or(p.plan.topic.Compaction.FindMarkerPass(w.ID, superseded), p.number)
+	return compaction.Mark{Before: superseded + 1, Pass: erasedBy}
+}
+
+// joinGaps returns a mark that covers two others.
+func joinGaps(a, b compaction.Mark) compaction.Mark {
+	return compaction.Mark{Before: max(a.Before, b.Before), Pass: max(a.Pass, b.Pass)}
+}
+
+func (w *rangeWork) hasMarkerBetween(from, to storage.Offset) bool {
+	i, _ := slices.BinarySearch(w.expiring, from)
+	return i < len(w.expiring) && w.expiring[i] < to
 }
 
 // location identifies a record of a topic.

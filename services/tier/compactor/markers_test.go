@@ -39,8 +39,9 @@ func (f *fixture) expireMarkersAfter(days int) {
 // eraseWithoutRetention records an erasure as versions before 0.8.0 did. Those before 0.6.0 used
 // compaction.MarkerKept.
 func (f *fixture) eraseWithoutRetention(key string, state compaction.MarkerState) {
-	r, offset, err := f.AppendMarker(f.T.Context(), f.topic(), f.topic().Owners()[0], []byte(key))
+	at, err := f.AppendMarker(f.T.Context(), f.topic(), f.topic().Owners()[0], []byte(key))
 	f.must(err)
+	r, offset := at.Range, at.Offset
 	f.MustApply(&metadata.Compact{
 		TopicName: name, Topic: f.uid, Time: storage.Time(time.Now().UnixNano()),
 		Step: metadata.RequestErasure{Erasure: compaction.Erasure{
@@ -116,6 +117,28 @@ func TestMarkerInAPartitionIsSparedOnlyForGroups(t *testing.T) {
 	}
 	t.Run("without a group", func(t *testing.T) { check(t, false) })
 	t.Run("with a group", func(t *testing.T) { check(t, true) })
+}
+
+func TestConsumerLearnsOfASupersededMarker(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.recreate(3)
+		f.StartAll()
+		home := f.topic().Partitions.HomeOf([]byte("k"))
+		f.put(home, "k", "old")
+		slow, prompt := f.drain(&consumer{}), f.drain(&consumer{})
+		f.erase("k")
+		f.awaitRequests()
+		f.drain(prompt)
+		f.put(home, "k", "new")
+		f.compact()
+		for c, want := range map[*consumer][]v1.Gap_Kind{slow: {v1.Gap_COMPACTED}, prompt: nil, {}: nil} {
+			f.drain(c)
+			if !slices.Equal(c.gaps, want) {
+				t.Errorf("consumer %+v: want the gaps %v", c, want)
+			}
+		}
+	})
 }
 
 func TestPassStopsWhenASettingKeepsItsMarkers(t *testing.T) {
@@ -214,7 +237,7 @@ func TestOnlyMarkersThatAreRecordedAsExpiringExpire(t *testing.T) {
 		f.write("old", "a", "failed", "b")
 		f.eraseWithoutRetention("old", compaction.MarkerKept)
 		f.eraseWithoutRetention("a", compaction.MarkerExpiring)
-		_, _, err := f.AppendMarker(t.Context(), f.topic(), f.topic().Owners()[0], []byte("failed"))
+		_, err := f.AppendMarker(t.Context(), f.topic(), f.topic().Owners()[0], []byte("failed"))
 		f.must(err)
 		f.addToTwin(f.topic().Owners()[0].Last().ID)
 		f.eraseWithoutRetention("b", compaction.MarkerExpiring)
@@ -260,13 +283,13 @@ func TestMarkerStaysWhileItHidesAValueInAnotherPartition(t *testing.T) {
 		// This request has reached only one partition.
 		owners := f.topic().Owners()
 		other := slices.IndexFunc(owners, func(r *metadata.Range) bool { return r.Partition.Number != holder })
-		r, o, err := f.AppendMarker(t.Context(), f.topic(), owners[other], []byte("k"))
+		at, err := f.AppendMarker(t.Context(), f.topic(), owners[other], []byte("k"))
 		f.must(err)
 		f.MustApply(&metadata.Compact{
 			TopicName: name, Topic: f.uid, Time: storage.Time(time.Now().UnixNano()),
 			Step: metadata.RequestErasure{Erasure: compaction.Erasure{
-				Key: compaction.DigestOf([]byte("k")), Timeline: r.Timeline, RangeSeq: r.Seq, Marker: o,
-				MarkerState: compaction.MarkerExpiring,
+				Key: compaction.DigestOf([]byte("k")), Timeline: at.Range.Timeline, RangeSeq: at.Range.Seq,
+				Marker: at.Offset, MarkerState: compaction.MarkerExpiring,
 			}},
 		})
 		_, err = f.service().Erase(t.Context(), f.topic(), 0,

@@ -19,6 +19,7 @@ import (
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/policy/override"
 )
@@ -352,10 +353,10 @@ type slowAppender struct {
 
 func (a *slowAppender) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	<-time.After(time.Second)
 	if r.Partition.Number == a.blocked {
-		return storage.RangeID{}, 0, storage.ErrUnavailable
+		return compaction.Appended{}, storage.ErrUnavailable
 	}
 	return a.Appender.Checkpoint(ctx, t, r)
 }

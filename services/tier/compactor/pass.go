@@ -40,6 +40,8 @@ type rangeWork struct {
 	at, end    storage.Offset // of the segments that remain to be rewritten
 	tombstones storage.Offset // see metadata.FinishedRange
 	tallies    []tally        // in offset order
+	// expiring has the ascending offsets of the markers that wait for their retention.
+	expiring []storage.Offset
 }
 
 // run scans the dirty records of all ranges, and then rewrites the ranges with ancestors first. A

@@ -78,8 +78,8 @@ type rangePlan struct {
 	firstOverdue, overdue storage.Offset
 	// horizon is the end of the segments that a pass may read and replace. It is 0 unless all
 	// ancestors are whole: sealed, and with the horizon at their end.
-	horizon storage.Offset
-	whole   bool
+	horizon                  storage.Offset
+	hasWholeAncestors, whole bool
 	// scanEnd is the horizon for compaction, which an erasure ignores. It is lower if the range is
 	// lagging: it or an ancestor has a dirty segment that is younger than the compaction lag.
 	scanEnd storage.Offset
@@ -151,11 +151,14 @@ func (p *plan) addRange(r *metadata.Range) {
 // locate returns the range of an erasure and the offset after its marker, as far as a restore has
 // kept the range.
 func (p *plan) locate(e *compaction.Erasure) (*rangePlan, storage.Offset) {
-	r := p.byID[e.Range(p.topic.UID)]
-	if r.State == metadata.RangeSealed {
-		return r, min(e.Marker+1, r.SealedEnd.Next())
+	r, end := p.byID[e.Range(p.topic.UID)], e.Marker+1
+	if e.IsAtEnd {
+		end = e.Marker
 	}
-	return r, e.Marker + 1
+	if r.State == metadata.RangeSealed {
+		end = min(end, r.SealedEnd.Next())
+	}
+	return r, end
 }
 
 // findOverdue applies the maximum compaction lag. The policy seals a segment within the first half
@@ -220,7 +223,7 @@ func (p *plan) addRolls(ranges ...*metadata.Range) {
 
 // findHorizon moves the range's horizon up to the first segment that a pass may not replace.
 func (p *plan) findHorizon(r *rangePlan) {
-	r.horizon = r.Start
+	r.horizon, r.hasWholeAncestors = r.Start, true
 	for i, seg := range r.Sealed {
 		switch {
 		case seg.DeleteTime() != 0:
@@ -308,12 +311,17 @@ func (p *plan) hasElapsed(since storage.Time, d time.Duration) bool {
 
 // planErasures takes the pending erasures, up to the first one that must wait.
 func (p *plan) planErasures() {
-	for _, e := range p.topic.Compaction.Pending() {
+	pending := p.topic.Compaction.Pending()
+	ready := slices.IndexFunc(pending, func(e compaction.Erasure) bool {
 		r, end := p.locate(&e)
-		if !r.whole && r.horizon < max(end, 1) {
-			return
-		}
-		p.erasures = append(p.erasures, e)
+		return !r.whole && (!r.hasWholeAncestors || r.horizon < end)
+	})
+	if ready < 0 {
+		ready = len(pending)
+	}
+	p.erasures = p.topic.Compaction.SelectSearched(ready)
+	for _, e := range p.erasures {
+		r, end := p.locate(&e)
 		r.repair = max(r.repair, end)
 		p.repairAncestors(r, e.Key.Position, map[*rangePlan]bool{})
 	}

@@ -111,7 +111,7 @@ func (s *Service) SealWithTables(ctx context.Context, t *metadata.Topic, ranges 
 			// An empty segment would be abandoned at its seal, so the producer table is written to
 			// it first.
 			if !r.Partition.Copied { // a mirror has no producers, and no offset to spare
-				if _, _, err := s.deps.Broker.Checkpoint(ctx, t, r); err != nil {
+				if _, err := s.deps.Broker.Checkpoint(ctx, t, r); err != nil {
 					return err
 				}
 			}
@@ -135,7 +135,7 @@ func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metad
 	kept := sort.Search(len(r.Sealed), func(i int) bool { return r.Sealed[i].End.Holds(start) })
 	tableUsers := t.FindProducerTableUsers(r, r.Sealed[kept:])
 	return runEach(ctx, len(tableUsers), func(ctx context.Context, i int) error {
-		_, _, err := s.deps.Broker.Checkpoint(ctx, t, tableUsers[i])
+		_, err := s.deps.Broker.Checkpoint(ctx, t, tableUsers[i])
 		return err
 	})
 }

@@ -41,6 +41,7 @@ type run struct {
 	purged         bool
 	removedMarkers bool
 	erased         compaction.Removals
+	superseded     compaction.Mark
 	// changed is the number of segments up to the last one that loses a record or is outdated.
 	changed int
 	// See tally.
@@ -55,6 +56,7 @@ func (r *run) add(next *run) {
 	r.segments = append(r.segments, next.segments...)
 	r.keptBytes, r.removed, r.purged = r.keptBytes+next.keptBytes, r.removed+next.removed, r.purged || next.purged
 	r.removedMarkers = r.removedMarkers || next.removedMarkers
+	r.superseded = joinGaps(r.superseded, next.superseded)
 	for request, values := range next.erased {
 		r.erased.Add(request, values)
 	}
@@ -88,6 +90,7 @@ func (p *pass) rewriteRest(ctx context.Context, w *rangeWork) error {
 		next := run{
 			segments: []*metadata.Segment{seg.Segment}, keptBytes: t.keptBytes, removed: t.removed, purged: t.purged,
 			firstAppend: t.firstAppend, lastAppend: t.lastAppend, removedMarkers: t.removedMarkers, erased: t.erased,
+			superseded: t.superseded,
 		}
 		if t.removed > 0 || seg.Outdated() {
 			next.changed = 1
@@ -163,6 +166,7 @@ func (p *pass) replace(ctx context.Context, w *rangeWork, r *run) error {
 	// the new object obsolete, and the sweep deletes it.
 	step := metadata.ReplaceSegments{
 		Entry: entry, Purged: r.purged, RemovedMarkers: r.removedMarkers, MarkerSet: p.plan.markerSet, Erased: r.erased,
+		Superseded: r.superseded,
 	}
 	if err = p.record(ctx, b, step); errors.Is(err, storage.ErrConflict) {
 		err = p.record(ctx, b, step) // the segments may have been folded in between

@@ -21,6 +21,7 @@ type tally struct {
 	purged         bool
 	removedMarkers bool
 	erased         compaction.Removals
+	superseded     compaction.Mark // see metadata.ReplaceSegments
 	// The append times of the first and the last record, or 0 if there is none.
 	firstAppend, lastAppend storage.Time
 }
@@ -62,6 +63,7 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	work, byRules := map[storage.RangeID]*rangeWork{}, map[*compaction.RangePass]*rangeWork{}
 	for _, r := range p.plan.ranges {
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
+		w.expiring = p.plan.topic.Compaction.ListExpiringMarkers(r.ID)
 		byRules[w.rules] = w
 		w.rules.SpareMarkers(p.plan.listSparedMarkers(r))
 		if p.plan.mayHaveMovedKeys(r) {
@@ -135,7 +137,7 @@ func (p *pass) findValued(ctx context.Context) (valued *compaction.Valued, _ err
 func (p *pass) scanSegment(ctx context.Context, rules *compaction.Pass, w *rangeWork, seg object) error {
 	t := tally{base: seg.Base, end: seg.End.Next()}
 	needsSurvey := seg.Base < max(w.FirstDirty(), w.purge) || len(p.plan.erasures) > 0 ||
-		w.rules.SparesAny(t.base, t.end)
+		w.hasMarkerBetween(t.base, t.end)
 	err := p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
 		t.noteAppend(p.decoder.AppendTime())
 		needsSurvey = needsSurvey || h.IsShadow()
@@ -187,6 +189,9 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 			t.removed++
 			t.purged = t.purged || (verdict == compaction.Purged && !h.IsShadow())
 			t.removedMarkers = t.removedMarkers || verdict == compaction.Expired
+			if verdict == compaction.Superseded && rec.Tombstone {
+				t.superseded = joinGaps(t.superseded, p.findGap(w, at))
+			}
 			if verdict == compaction.Erased && !rec.Tombstone {
 				t.erased.Add(w.rules.FindRequest(rec.Key, at), 1)
 			}

@@ -127,7 +127,8 @@ func (f *fixture) eraseWithRetention(key string, retention time.Duration) {
 	f.must(err)
 	id, err := f.service().Erase(f.T.Context(), t, retention, compactor.Key{Bytes: []byte(key)})
 	f.must(err)
-	f.addToTwin(f.topic().RangeAt(storage.PositionOfKey([]byte(key))).Last().ID)
+	e := f.findErasure(id)
+	f.addToTwin(f.topic().Range(e.Range(f.uid)).SegmentAt(e.Marker).ID)
 	f.twin[len(f.twin)-1].erasure = id
 	Pass(time.Millisecond)
 }

@@ -113,6 +113,7 @@ func mayPrecedePurge(r *manifest.Range, descendants []*manifest.Range, o rebuild
 // are back, so no tombstone may be purged until that pass has removed them again (INV-K3).
 func markDirty(m *manifest.Topic, r *manifest.Range, from storage.Offset) {
 	r.Compaction.Clean = min(r.Compaction.Clean, from)
+	r.Compaction.Plain = min(r.Compaction.Plain, from)
 	r.Compaction.Aging = compaction.Mark{}
 	for _, d := range listDescendants(m, r) {
 		d.Compaction.Clean = 0

@@ -19,6 +19,7 @@ func TopicLevel(s Settings, c *compaction.Topic, p partition.Topic) storage.Leve
 		storage.LevelIf(p.NeedsLevelChoice(), storage.LevelPartitionerChoice),
 		storage.LevelIf(c.NeedsLevelMarkers(), storage.LevelExpiringMarkers),
 		storage.LevelIf(c.NeedsLevelRequests(), storage.LevelErasureRequests),
+		storage.LevelIf(c.NeedsLevelScans(), storage.LevelErasureScans),
 		storage.LevelIf(p.Misfits != 0, storage.LevelMisfits),
 	)
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 	"time"
 
@@ -25,30 +24,15 @@ const (
 	subjectTimeout = 3 * time.Second
 )
 
-// PartialWarning starts a warning about a Probe that is partial.
-const PartialWarning = "warning: the registry or a part of the topic did not respond in time, " +
-	"so encodings of the key with a schema may be missed"
-
-// Probe is what a broker reports about the keys of a topic.
-type Probe struct {
-	// IsEncoded means that the keys have schemas.
-	IsEncoded bool
-	// IsPartial means that an outage has left that open.
-	IsPartial bool
-}
-
-// ProbeKeys never fails, because most topics have no schemas.
-func ProbeKeys(ctx context.Context, s *session.Session, topic string) Probe {
+// MayHaveEncodedKeys reports whether a topic's keys have schemas, or an outage leaves that open. It
+// never fails, because the read that follows reports the cause.
+func MayHaveEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
 	res, err := session.CallWithTimeout(ctx, s, probeTimeout, "examine the keys", s.ResolveKey,
 		&v1.ResolveKeyRequest{Topic: topic, Purpose: v1.ResolveKeyRequest_PROBE})
 	if exit.Code(err) == exit.Denied {
-		return Probe{IsEncoded: HasKeySubject(ctx, s, topic)}
+		return HasKeySubject(ctx, s, topic)
 	}
-	isPartial := func(w *v1.KeyProblem) bool { return w.GetKind() == v1.KeyProblem_PARTIAL }
-	return Probe{
-		IsEncoded: res.HasEncodedKeys,
-		IsPartial: exit.Code(err) == exit.Unavailable || slices.ContainsFunc(res.Warnings, isPartial),
-	}
+	return res.HasEncodedKeys || exit.Code(err) == exit.Unavailable
 }
 
 // HasKeySubject reports whether the caller sees the subject TOPIC-key, or an outage leaves that
@@ -98,15 +82,9 @@ func (h Hints) Explain(outcome string, err error) error {
 // ResolveFilter makes the Key of a filter select that key in every encoding. The filter then uses
 // the decoder.
 func (d *Decoder) ResolveFilter(ctx context.Context, s *session.Session, topic string, f *client.Filter) {
-	if f.Key == nil {
-		return
-	}
-	// An export cannot return to a record that it has missed, so a warning is not enough there.
-	if p := ProbeKeys(ctx, s, topic); p.IsEncoded || (p.IsPartial && d.NeedsSchemas) {
+	if f.Key != nil && MayHaveEncodedKeys(ctx, s, topic) {
 		f.DecodedKey, f.MatchKey = f.Key, d.MatchKey(topic, f.Key)
 		f.Key = nil
-	} else if p.IsPartial && d.report != nil {
-		d.report.Say(PartialWarning)
 	}
 }
 

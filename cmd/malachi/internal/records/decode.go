@@ -85,9 +85,9 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 // lookup is a get command.
 type lookup struct {
 	*finder
-	key                     []byte
-	history, scan, rawBytes bool
-	keySubject, keyMessage  string
+	key                    []byte
+	history, rawBytes      bool
+	keySubject, keyMessage string
 }
 
 // read yields the stored records of the key.
@@ -110,11 +110,7 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		return readForm(key), nil
 	}
 	// A plain key is read page by page, which shows the progress.
-	var probe codec.Probe
-	if !l.scan && l.output.decode {
-		probe = codec.ProbeKeys(ctx, s, l.topic)
-	}
-	if !l.scan && !probe.IsEncoded && !probe.IsPartial {
+	if !l.output.decode || !codec.MayHaveEncodedKeys(ctx, s, l.topic) {
 		return readForm(l.key), nil
 	}
 	found, err := l.resolve(ctx, s)
@@ -138,15 +134,13 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 
 // resolve also prints why the result may surprise.
 func (l *lookup) resolve(ctx context.Context, s *session.Session) (client.ResolvedKey, error) {
-	req := &v1.ResolveKeyRequest{Topic: l.topic, DecodedKey: codec.Data(l.key), Scan: l.scan}
+	req := &v1.ResolveKeyRequest{Topic: l.topic, DecodedKey: codec.Data(l.key)}
 	if l.history {
 		req.Purpose = v1.ResolveKeyRequest_HISTORY
 	}
 	found, err := session.CallWithTimeout(ctx, s, codec.ScanTimeout, "look up the key", s.ResolveKey, req)
 	deletion := terminal.Quote(l.topic, "--key="+string(l.key), "--tombstone")
 	hints := codec.Hints{
-		v1.KeyProblem_PARTIAL:         "--scan finds all",
-		v1.KeyProblem_NOT_SCANNED:     "--scan finds all",
 		v1.KeyProblem_SEVERAL_TYPES:   `choose a type with --key-schema and --key-message, or as {"TYPE": KEY}`,
 		v1.KeyProblem_OTHER_ENCODINGS: "`malachi produce " + deletion + "` deletes it",
 	}

@@ -41,6 +41,5 @@ func TestKeyOfAnOldSchemaVersionIsFound(t *testing.T) {
 		}
 	}
 	run(newGet, "", "t 1 --decode", "80\n")
-	run(newGet, "", "t 1 --decode --scan", "80\n")
 	run(newSearch, "", "t 7 --key 1 --decode -n 1", "71\n")
 }

@@ -32,10 +32,9 @@ If the last record is a tombstone, the exit code is 3 too, except with
 --history. The tombstone is printed only with -o json or --format, where %i is
 the ID for produce --if-last.
 
-With --decode, KEY is JSON or a plain string, and is looked up in each version
-of the subject TOPIC-key. With --scan, or if the topic's newest or oldest keys
-have other encodings, all ranges are scanned instead. --key-schema looks up only
-one encoding.`,
+With --decode, KEY is JSON or a plain string. If the topic's keys have schemas,
+all ranges are scanned for its encodings. --key-schema looks up only one
+encoding, without such a scan.`,
 		Example:           "  malachi get orders anna\n  malachi get orders anna --history --format '%a %v'",
 		Args:              flags.TopicAnd("key", 1),
 		ValidArgsFunction: session.CompleteTopic,
@@ -44,21 +43,18 @@ one encoding.`,
 	keySubject := cmd.Flags().String("key-schema", "", "look up only the key's encoding with this `SUBJECT[@VERSION]`")
 	keyMessage := cmd.Flags().String("key-message", "", "`NAME` of the key's Protobuf message in --key-schema")
 	rawBytes := cmd.Flags().Bool("raw-bytes", false, rawBytesHelp)
-	scan := cmd.Flags().Bool("scan", false, "with --decode, scan all ranges for every encoding of the key")
 	allowMissing := cmd.Flags().Bool("allow-missing", false,
 		"exit with code 0 if the key is absent or deleted, but not if the topic is")
 	output := addOutputFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if (*keyMessage != "" || *rawBytes) && *keySubject == "" {
 			return exit.Usage("--key-message and --raw-bytes need --key-schema")
-		} else if *scan && (!output.decode || *keySubject != "") {
-			return exit.Usage("--scan needs --decode, without --key-schema")
 		}
 		f := finder{std: std, output: output, topic: args[0]}
 		f.hideTombstones = !*history && output.template == "" && output.kind.Value == "text"
 		key := []byte(args[1])
 		l := lookup{
-			finder: &f, key: key, history: *history, scan: *scan,
+			finder: &f, key: key, history: *history,
 			keySubject: *keySubject, keyMessage: *keyMessage, rawBytes: *rawBytes,
 		}
 		n, err := f.run(cmd, l.find)

@@ -16,10 +16,7 @@ import (
 // sendTombstones is send for --tombstone. It deletes each form of the key that has a value, because
 // compaction compares stored bytes.
 func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
-	if probe := codec.ProbeKeys(ctx, j.session, j.topic); !probe.IsEncoded {
-		if probe.IsPartial {
-			terminal.Say(j.stderr, "malachi: %s: if the keys have one, repeat the command later", codec.PartialWarning)
-		}
+	if !codec.MayHaveEncodedKeys(ctx, j.session, j.topic) {
 		return j.send(ctx, given)
 	}
 	found, err := session.CallWithTimeout(ctx, j.session, codec.ScanTimeout,
@@ -59,7 +56,7 @@ func (j *job) warnOfExactTombstone(ctx context.Context, r *client.Record) {
 		return
 	}
 	j.sawTombstone = true
-	if codec.ProbeKeys(ctx, j.session, j.topic).IsEncoded {
+	if codec.MayHaveEncodedKeys(ctx, j.session, j.topic) {
 		terminal.Say(j.stderr, "malachi: warning: a tombstone with a plain key does not delete the records whose key "+
 			"has a schema: add --key-schema, or delete all encodings with --key and --tombstone alone")
 	}

@@ -33,6 +33,12 @@ const (
 	Erasure_PURGING Erasure_State = 2
 	// No copy is left, except in the places of `out_of_reach`.
 	Erasure_COMPLETE Erasure_State = 3
+	// The topic is being searched for other encodings of the key, before it is rewritten.
+	Erasure_SEARCHING Erasure_State = 4
+	// The plain key is erased, but the search has found records that may have the key in another
+	// encoding, and that it could not erase safely. Repeat the call, which erases them or says why
+	// it cannot.
+	Erasure_FAILED Erasure_State = 5
 )
 
 // Enum value maps for Erasure_State.
@@ -42,12 +48,16 @@ var (
 		1: "REWRITING",
 		2: "PURGING",
 		3: "COMPLETE",
+		4: "SEARCHING",
+		5: "FAILED",
 	}
 	Erasure_State_value = map[string]int32{
 		"STATE_UNSPECIFIED": 0,
 		"REWRITING":         1,
 		"PURGING":           2,
 		"COMPLETE":          3,
+		"SEARCHING":         4,
+		"FAILED":            5,
 	}
 )
 
@@ -85,7 +95,7 @@ const (
 	Erasure_MARKER_UNSPECIFIED Erasure_Marker = 0
 	// It stays like any other tombstone, usually because the policy has no `tombstone_retention`.
 	Erasure_KEPT Erasure_Marker = 1
-	// The erasure is for a partition that needed no tombstone.
+	// The erasure needed no tombstone, or the topic is a mirror.
 	Erasure_NONE Erasure_Marker = 2
 	// It is removed after `marker_expire_time`, once every consumer group has committed it.
 	Erasure_EXPIRING Erasure_Marker = 3
@@ -234,8 +244,9 @@ type EraseKeyRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// If set, erase only if the topic has this UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
-	// The stored bytes of the key, which is never logged. It stays in the tombstone: see
-	// `Erasure.marker`. A key in `text` or `json` is refused if the topic has it only with a schema.
+	// The key, which is never logged. It stays in the tombstone: see `Erasure.marker`. In `data`, it
+	// is the stored bytes. In `text` or `json`, it is erased like `decoded_key`, unless
+	// `key_schema_header` is set.
 	Key *Payload `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// Check the request without changing anything.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -243,12 +254,11 @@ type EraseKeyRequest struct {
 	// header. Consumers need it to decode the key. It has at most 256 bytes, and selects no records.
 	KeySchemaHeader []byte `protobuf:"bytes,5,opt,name=key_schema_header,json=keySchemaHeader,proto3" json:"key_schema_header,omitempty"`
 	// Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-	// topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
+	// topic's keys have schemas, the call scans the topic, and its errors are those of ResolveKey. If
+	// they seem plain, the erasure makes sure of that in the background.
 	DecodedKey *Payload `protobuf:"bytes,6,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
 	// With `decoded_key`: the full name of the key's record or message, if several types have it.
 	KeyType string `protobuf:"bytes,7,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
-	// With `decoded_key`: scan the topic even if its keys seem to have no schema.
-	Scan bool `protobuf:"varint,8,opt,name=scan,proto3" json:"scan,omitempty"`
 	// With `decoded_key`: erase even if the schemas of some keys are not available.
 	AcceptUndecoded bool `protobuf:"varint,9,opt,name=accept_undecoded,json=acceptUndecoded,proto3" json:"accept_undecoded,omitempty"`
 	// How long the tombstone stays after the records are removed, instead of the policy's
@@ -338,13 +348,6 @@ func (x *EraseKeyRequest) GetKeyType() string {
 	return ""
 }
 
-func (x *EraseKeyRequest) GetScan() bool {
-	if x != nil {
-		return x.Scan
-	}
-	return false
-}
-
 func (x *EraseKeyRequest) GetAcceptUndecoded() bool {
 	if x != nil {
 		return x.AcceptUndecoded
@@ -369,13 +372,13 @@ type EraseKeyResponse struct {
 	OutOfReach []string `protobuf:"bytes,3,rep,name=out_of_reach,json=outOfReach,proto3" json:"out_of_reach,omitempty"`
 	// Whether the tombstone gets `key_schema_header`.
 	HasKeySchemaHeader bool `protobuf:"varint,4,opt,name=has_key_schema_header,json=hasKeySchemaHeader,proto3" json:"has_key_schema_header,omitempty"`
-	// The bucket does not record the erasure yet, so a restore would not resume it.
-	IsBackupPending bool `protobuf:"varint,5,opt,name=is_backup_pending,json=isBackupPending,proto3" json:"is_backup_pending,omitempty"`
 	// The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
 	// pass.
 	Forms []*KeyForm `protobuf:"bytes,6,rep,name=forms,proto3" json:"forms,omitempty"`
 	// Why the erasure may miss records.
-	Warnings      []*KeyProblem `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []*KeyProblem `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// The erasure searches the topic for other forms in the background, and erases them too.
+	HasSearch     bool `protobuf:"varint,8,opt,name=has_search,json=hasSearch,proto3" json:"has_search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -438,13 +441,6 @@ func (x *EraseKeyResponse) GetHasKeySchemaHeader() bool {
 	return false
 }
 
-func (x *EraseKeyResponse) GetIsBackupPending() bool {
-	if x != nil {
-		return x.IsBackupPending
-	}
-	return false
-}
-
 func (x *EraseKeyResponse) GetForms() []*KeyForm {
 	if x != nil {
 		return x.Forms
@@ -457,6 +453,13 @@ func (x *EraseKeyResponse) GetWarnings() []*KeyProblem {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *EraseKeyResponse) GetHasSearch() bool {
+	if x != nil {
+		return x.HasSearch
+	}
+	return false
 }
 
 type GetCompactionRequest struct {
@@ -831,7 +834,7 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\x13CompactTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"(\n" +
 	"\x14CompactTopicResponse\x12\x10\n" +
-	"\x03uid\x18\x01 \x01(\tR\x03uid\"\xfb\x02\n" +
+	"\x03uid\x18\x01 \x01(\tR\x03uid\"\xf3\x02\n" +
 	"\x0fEraseKeyRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12%\n" +
@@ -840,21 +843,21 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\x11key_schema_header\x18\x05 \x01(\fR\x0fkeySchemaHeader\x124\n" +
 	"\vdecoded_key\x18\x06 \x01(\v2\x13.malachi.v1.PayloadR\n" +
 	"decodedKey\x12\x19\n" +
-	"\bkey_type\x18\a \x01(\tR\akeyType\x12\x12\n" +
-	"\x04scan\x18\b \x01(\bR\x04scan\x12)\n" +
+	"\bkey_type\x18\a \x01(\tR\akeyType\x12)\n" +
 	"\x10accept_undecoded\x18\t \x01(\bR\x0facceptUndecoded\x12D\n" +
 	"\x10marker_retention\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\x0fmarkerRetention\"\xa3\x02\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\x0fmarkerRetentionJ\x04\b\b\x10\tR\x04scan\"\xaf\x02\n" +
 	"\x10EraseKeyResponse\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x1d\n" +
 	"\n" +
 	"erasure_id\x18\x02 \x01(\x04R\terasureId\x12 \n" +
 	"\fout_of_reach\x18\x03 \x03(\tR\n" +
 	"outOfReach\x121\n" +
-	"\x15has_key_schema_header\x18\x04 \x01(\bR\x12hasKeySchemaHeader\x12*\n" +
-	"\x11is_backup_pending\x18\x05 \x01(\bR\x0fisBackupPending\x12)\n" +
+	"\x15has_key_schema_header\x18\x04 \x01(\bR\x12hasKeySchemaHeader\x12)\n" +
 	"\x05forms\x18\x06 \x03(\v2\x13.malachi.v1.KeyFormR\x05forms\x122\n" +
-	"\bwarnings\x18\a \x03(\v2\x16.malachi.v1.KeyProblemR\bwarnings\"]\n" +
+	"\bwarnings\x18\a \x03(\v2\x16.malachi.v1.KeyProblemR\bwarnings\x12\x1d\n" +
+	"\n" +
+	"has_search\x18\b \x01(\bR\thasSearchJ\x04\b\x05\x10\x06R\x11is_backup_pending\"]\n" +
 	"\x14GetCompactionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n" +
@@ -878,7 +881,7 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\n" +
 	"done_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n" +
 	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
-	"totalBytes\"\xf5\x04\n" +
+	"totalBytes\"\x90\x05\n" +
 	"\aErasure\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.malachi.v1.Erasure.StateR\x05state\x12=\n" +
@@ -888,12 +891,15 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\x06marker\x18\x06 \x01(\x0e2\x1a.malachi.v1.Erasure.MarkerR\x06marker\x12H\n" +
 	"\x12marker_expire_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x10markerExpireTime\x12+\n" +
 	"\x11unreached_buckets\x18\x17 \x01(\rR\x10unreachedBuckets\x12,\n" +
-	"\x0fremoved_records\x18\x18 \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01\"H\n" +
+	"\x0fremoved_records\x18\x18 \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01\"c\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tREWRITING\x10\x01\x12\v\n" +
 	"\aPURGING\x10\x02\x12\f\n" +
-	"\bCOMPLETE\x10\x03\"O\n" +
+	"\bCOMPLETE\x10\x03\x12\r\n" +
+	"\tSEARCHING\x10\x04\x12\n" +
+	"\n" +
+	"\x06FAILED\x10\x05\"O\n" +
 	"\x06Marker\x12\x16\n" +
 	"\x12MARKER_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04KEPT\x10\x01\x12\b\n" +

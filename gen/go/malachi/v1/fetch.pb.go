@@ -1672,8 +1672,6 @@ type ResolveKeyRequest struct {
 	Purpose ResolveKeyRequest_Purpose `protobuf:"varint,3,opt,name=purpose,proto3,enum=malachi.v1.ResolveKeyRequest_Purpose" json:"purpose,omitempty"`
 	// The full name of the key's record or message, if keys of several types have this value.
 	KeyType string `protobuf:"bytes,4,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
-	// Scan the topic even if its keys seem to have no schema, or only the usual encodings.
-	Scan bool `protobuf:"varint,5,opt,name=scan,proto3" json:"scan,omitempty"`
 	// Form of the payloads of `record`. RAW is not supported.
 	Encoding Encoding `protobuf:"varint,6,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
 	// Return the key and the value of `record` as JSON, as in FetchRequest.
@@ -1740,13 +1738,6 @@ func (x *ResolveKeyRequest) GetKeyType() string {
 	return ""
 }
 
-func (x *ResolveKeyRequest) GetScan() bool {
-	if x != nil {
-		return x.Scan
-	}
-	return false
-}
-
 func (x *ResolveKeyRequest) GetEncoding() Encoding {
 	if x != nil {
 		return x.Encoding
@@ -1763,8 +1754,8 @@ func (x *ResolveKeyRequest) GetDecode() bool {
 
 type ResolveKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic has a key subject, or one of its newest or oldest keys names a schema. A filter should
-	// then use `decoded_key` instead of `key`.
+	// The topic has a key subject or a key that names a schema, or the broker could not rule that out
+	// in a few seconds. A filter should then use `decoded_key` instead of `key`.
 	HasEncodedKeys bool `protobuf:"varint,1,opt,name=has_encoded_keys,json=hasEncodedKeys,proto3" json:"has_encoded_keys,omitempty"`
 	// The ways in which the topic stores the key, the most recently written first.
 	Forms []*KeyForm `protobuf:"bytes,2,rep,name=forms,proto3" json:"forms,omitempty"`
@@ -1998,21 +1989,20 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\n" +
 	"scanned_to\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n" +
 	"\bdecoding\x18\b \x01(\v2\x18.malachi.v1.DecodeReportR\bdecodingB\x10\n" +
-	"\x0e_scanned_bytes\"\xe4\x02\n" +
+	"\x0e_scanned_bytes\"\xdc\x02\n" +
 	"\x11ResolveKeyRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x124\n" +
 	"\vdecoded_key\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\n" +
 	"decodedKey\x12?\n" +
 	"\apurpose\x18\x03 \x01(\x0e2%.malachi.v1.ResolveKeyRequest.PurposeR\apurpose\x12\x19\n" +
-	"\bkey_type\x18\x04 \x01(\tR\akeyType\x12\x12\n" +
-	"\x04scan\x18\x05 \x01(\bR\x04scan\x120\n" +
+	"\bkey_type\x18\x04 \x01(\tR\akeyType\x120\n" +
 	"\bencoding\x18\x06 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12\x16\n" +
 	"\x06decode\x18\a \x01(\bR\x06decode\"I\n" +
 	"\aPurpose\x12\x17\n" +
 	"\x13PURPOSE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHISTORY\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\t\n" +
-	"\x05PROBE\x10\x03\"\xf5\x01\n" +
+	"\x05PROBE\x10\x03J\x04\b\x05\x10\x06R\x04scan\"\xf5\x01\n" +
 	"\x12ResolveKeyResponse\x12(\n" +
 	"\x10has_encoded_keys\x18\x01 \x01(\bR\x0ehasEncodedKeys\x12)\n" +
 	"\x05forms\x18\x02 \x03(\v2\x13.malachi.v1.KeyFormR\x05forms\x121\n" +

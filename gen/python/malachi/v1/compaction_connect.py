@@ -49,7 +49,8 @@ class CompactionService(Protocol):
         """
         EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
         brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-        not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+        not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+        mirror, it appends no tombstone, and removes the records that have been copied so far.
 
         After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
         the records that were written since the previous one.
@@ -129,7 +130,8 @@ class CompactionServiceClient(ConnectClient, service=CompactionService):
             """
             EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
             brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-            not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+            not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+            mirror, it appends no tombstone, and removes the records that have been copied so far.
 
             After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
             the records that were written since the previous one.
@@ -166,7 +168,8 @@ class CompactionServiceSync(Protocol):
         """
         EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
         brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-        not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+        not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+        mirror, it appends no tombstone, and removes the records that have been copied so far.
 
         After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
         the records that were written since the previous one.
@@ -240,7 +243,8 @@ class CompactionServiceClientSync(ConnectClientSync, service=CompactionServiceSy
             """
             EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
             brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-            not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+            not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+            mirror, it appends no tombstone, and removes the records that have been copied so far.
 
             After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
             the records that were written since the previous one.

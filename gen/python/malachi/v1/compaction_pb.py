@@ -85,7 +85,7 @@ class CompactTopicResponse(Message[_CompactTopicResponseFields]):
 
         uid: str
 
-_EraseKeyRequestFields: TypeAlias = Literal["topic", "uid", "key", "dry_run", "key_schema_header", "decoded_key", "key_type", "scan", "accept_undecoded", "marker_retention"]
+_EraseKeyRequestFields: TypeAlias = Literal["topic", "uid", "key", "dry_run", "key_schema_header", "decoded_key", "key_type", "accept_undecoded", "marker_retention"]
 
 class EraseKeyRequest(Message[_EraseKeyRequestFields]):
     """
@@ -107,8 +107,9 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             string uid = 2;
             ```
         key:
-            The stored bytes of the key, which is never logged. It stays in the tombstone: see
-            `Erasure.marker`. A key in `text` or `json` is refused if the topic has it only with a schema.
+            The key, which is never logged. It stays in the tombstone: see `Erasure.marker`. In `data`, it
+            is the stored bytes. In `text` or `json`, it is erased like `decoded_key`, unless
+            `key_schema_header` is set.
 
             ```proto
             optional malachi.v1.Payload key = 3;
@@ -128,7 +129,8 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             ```
         decoded_key:
             Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-            topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
+            topic's keys have schemas, the call scans the topic, and its errors are those of ResolveKey. If
+            they seem plain, the erasure makes sure of that in the background.
 
             ```proto
             optional malachi.v1.Payload decoded_key = 6;
@@ -138,12 +140,6 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
 
             ```proto
             string key_type = 7;
-            ```
-        scan:
-            With `decoded_key`: scan the topic even if its keys seem to have no schema.
-
-            ```proto
-            bool scan = 8;
             ```
         accept_undecoded:
             With `decoded_key`: erase even if the schemas of some keys are not available.
@@ -161,7 +157,7 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             ```
     """
 
-    __slots__ = ("topic", "uid", "key", "dry_run", "key_schema_header", "decoded_key", "key_type", "scan", "accept_undecoded", "marker_retention")
+    __slots__ = ("topic", "uid", "key", "dry_run", "key_schema_header", "decoded_key", "key_type", "accept_undecoded", "marker_retention")
 
     if TYPE_CHECKING:
 
@@ -175,7 +171,6 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             key_schema_header: bytes = b"",
             decoded_key: Payload | None = None,
             key_type: str = "",
-            scan: bool = False,
             accept_undecoded: bool = False,
             marker_retention: Duration | None = None,
         ) -> None:
@@ -188,11 +183,10 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
         key_schema_header: bytes
         decoded_key: Payload | None
         key_type: str
-        scan: bool
         accept_undecoded: bool
         marker_retention: Duration | None
 
-_EraseKeyResponseFields: TypeAlias = Literal["uid", "erasure_id", "out_of_reach", "has_key_schema_header", "is_backup_pending", "forms", "warnings"]
+_EraseKeyResponseFields: TypeAlias = Literal["uid", "erasure_id", "out_of_reach", "has_key_schema_header", "forms", "warnings", "has_search"]
 
 class EraseKeyResponse(Message[_EraseKeyResponseFields]):
     """
@@ -225,12 +219,6 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
             ```proto
             bool has_key_schema_header = 4;
             ```
-        is_backup_pending:
-            The bucket does not record the erasure yet, so a restore would not resume it.
-
-            ```proto
-            bool is_backup_pending = 5;
-            ```
         forms:
             The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
             pass.
@@ -244,9 +232,15 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
             ```proto
             repeated malachi.v1.KeyProblem warnings = 7;
             ```
+        has_search:
+            The erasure searches the topic for other forms in the background, and erases them too.
+
+            ```proto
+            bool has_search = 8;
+            ```
     """
 
-    __slots__ = ("uid", "erasure_id", "out_of_reach", "has_key_schema_header", "is_backup_pending", "forms", "warnings")
+    __slots__ = ("uid", "erasure_id", "out_of_reach", "has_key_schema_header", "forms", "warnings", "has_search")
 
     if TYPE_CHECKING:
 
@@ -257,9 +251,9 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
             erasure_id: int = 0,
             out_of_reach: list[str] | None = None,
             has_key_schema_header: bool = False,
-            is_backup_pending: bool = False,
             forms: list[KeyForm] | None = None,
             warnings: list[KeyProblem] | None = None,
+            has_search: bool = False,
         ) -> None:
             pass
 
@@ -267,9 +261,9 @@ class EraseKeyResponse(Message[_EraseKeyResponseFields]):
         erasure_id: int
         out_of_reach: list[str]
         has_key_schema_header: bool
-        is_backup_pending: bool
         forms: list[KeyForm]
         warnings: list[KeyProblem]
+        has_search: bool
 
 _GetCompactionRequestFields: TypeAlias = Literal["topic", "uid", "erasure_id"]
 
@@ -581,12 +575,28 @@ class Erasure(Message[_ErasureFields]):
                 ```proto
                 COMPLETE = 3
                 ```
+            SEARCHING:
+                The topic is being searched for other encodings of the key, before it is rewritten.
+
+                ```proto
+                SEARCHING = 4
+                ```
+            FAILED:
+                The plain key is erased, but the search has found records that may have the key in another
+                encoding, and that it could not erase safely. Repeat the call, which erases them or says why
+                it cannot.
+
+                ```proto
+                FAILED = 5
+                ```
         """
 
         UNSPECIFIED = 0
         REWRITING = 1
         PURGING = 2
         COMPLETE = 3
+        SEARCHING = 4
+        FAILED = 5
 
     class Marker(Enum):
         """
@@ -608,7 +618,7 @@ class Erasure(Message[_ErasureFields]):
                 KEPT = 1
                 ```
             NONE:
-                The erasure is for a partition that needed no tombstone.
+                The erasure needed no tombstone, or the topic is a mirror.
 
                 ```proto
                 NONE = 2
@@ -635,7 +645,7 @@ class Erasure(Message[_ErasureFields]):
 
 
 _DESC = file_desc(
-    b'\n\x1bmalachi/v1/compaction.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"+\n\x13CompactTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"(\n\x14CompactTopicResponse\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid"\xfb\x02\n\x0fEraseKeyRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12%\n\x03key\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12\x17\n\x07dry_run\x18\x04 \x01(\x08R\x06dryRun\x12*\n\x11key_schema_header\x18\x05 \x01(\x0cR\x0fkeySchemaHeader\x124\n\x0bdecoded_key\x18\x06 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey\x12\x19\n\x08key_type\x18\x07 \x01(\tR\x07keyType\x12\x12\n\x04scan\x18\x08 \x01(\x08R\x04scan\x12)\n\x10accept_undecoded\x18\t \x01(\x08R\x0facceptUndecoded\x12D\n\x10marker_retention\x18\n \x01(\x0b2\x19.google.protobuf.DurationR\x0fmarkerRetention"\xa3\x02\n\x10EraseKeyResponse\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x1d\n\nerasure_id\x18\x02 \x01(\x04R\terasureId\x12 \n\x0cout_of_reach\x18\x03 \x03(\tR\noutOfReach\x121\n\x15has_key_schema_header\x18\x04 \x01(\x08R\x12hasKeySchemaHeader\x12*\n\x11is_backup_pending\x18\x05 \x01(\x08R\x0fisBackupPending\x12)\n\x05forms\x18\x06 \x03(\x0b2\x13.malachi.v1.KeyFormR\x05forms\x122\n\x08warnings\x18\x07 \x03(\x0b2\x16.malachi.v1.KeyProblemR\x08warnings"]\n\x14GetCompactionRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n\nerasure_id\x18\x03 \x01(\x04R\terasureId"\xa6\x03\n\x15GetCompactionResponse\x12\x18\n\x07enabled\x18\x01 \x01(\x08R\x07enabled\x12%\n\x0epass_requested\x18\x02 \x01(\x08R\rpassRequested\x12\'\n\x0fcompacted_bytes\x18\x03 \x01(\x04R\x0ecompactedBytes\x12\x1f\n\x0bdirty_bytes\x18\x04 \x01(\x04R\ndirtyBytes\x12@\n\x0elast_pass_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clastPassTime\x12:\n\x08progress\x18\x06 \x01(\x0b2\x1e.malachi.v1.CompactionProgressR\x08progress\x12\x1b\n\twaits_for\x18\x07 \x01(\tR\x08waitsFor\x12\x14\n\x05error\x18\x08 \x01(\tR\x05error\x12/\n\x08erasures\x18\t \x03(\x0b2\x13.malachi.v1.ErasureR\x08erasures\x12 \n\x0cout_of_reach\x18\n \x03(\tR\noutOfReach"T\n\x12CompactionProgress\x12\x1d\n\ndone_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n\x0btotal_bytes\x18\x02 \x01(\x04R\ntotalBytes"\xf5\x04\n\x07Erasure\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12/\n\x05state\x18\x02 \x01(\x0e2\x19.malachi.v1.Erasure.StateR\x05state\x12=\n\x0crequest_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0brequestTime\x12?\n\rcomplete_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12!\n\x0ckept_objects\x18\x05 \x01(\rR\x0bkeptObjects\x122\n\x06marker\x18\x06 \x01(\x0e2\x1a.malachi.v1.Erasure.MarkerR\x06marker\x12H\n\x12marker_expire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10markerExpireTime\x12+\n\x11unreached_buckets\x18\x17 \x01(\rR\x10unreachedBuckets\x12,\n\x0fremoved_records\x18\x18 \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01"H\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\r\n\tREWRITING\x10\x01\x12\x0b\n\x07PURGING\x10\x02\x12\x0c\n\x08COMPLETE\x10\x03"O\n\x06Marker\x12\x16\n\x12MARKER_UNSPECIFIED\x10\x00\x12\x08\n\x04KEPT\x10\x01\x12\x08\n\x04NONE\x10\x02\x12\x0c\n\x08EXPIRING\x10\x03\x12\x0b\n\x07REMOVED\x10\x04B\x12\n\x10_removed_records2\x88\x02\n\x11CompactionService\x12Q\n\x0cCompactTopic\x12\x1f.malachi.v1.CompactTopicRequest\x1a .malachi.v1.CompactTopicResponse\x12E\n\x08EraseKey\x12\x1b.malachi.v1.EraseKeyRequest\x1a\x1c.malachi.v1.EraseKeyResponse\x12Y\n\rGetCompaction\x12 .malachi.v1.GetCompactionRequest\x1a!.malachi.v1.GetCompactionResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x1bmalachi/v1/compaction.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"+\n\x13CompactTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"(\n\x14CompactTopicResponse\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid"\xf3\x02\n\x0fEraseKeyRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12%\n\x03key\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12\x17\n\x07dry_run\x18\x04 \x01(\x08R\x06dryRun\x12*\n\x11key_schema_header\x18\x05 \x01(\x0cR\x0fkeySchemaHeader\x124\n\x0bdecoded_key\x18\x06 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey\x12\x19\n\x08key_type\x18\x07 \x01(\tR\x07keyType\x12)\n\x10accept_undecoded\x18\t \x01(\x08R\x0facceptUndecoded\x12D\n\x10marker_retention\x18\n \x01(\x0b2\x19.google.protobuf.DurationR\x0fmarkerRetentionJ\x04\x08\x08\x10\tR\x04scan"\xaf\x02\n\x10EraseKeyResponse\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x1d\n\nerasure_id\x18\x02 \x01(\x04R\terasureId\x12 \n\x0cout_of_reach\x18\x03 \x03(\tR\noutOfReach\x121\n\x15has_key_schema_header\x18\x04 \x01(\x08R\x12hasKeySchemaHeader\x12)\n\x05forms\x18\x06 \x03(\x0b2\x13.malachi.v1.KeyFormR\x05forms\x122\n\x08warnings\x18\x07 \x03(\x0b2\x16.malachi.v1.KeyProblemR\x08warnings\x12\x1d\n\nhas_search\x18\x08 \x01(\x08R\thasSearchJ\x04\x08\x05\x10\x06R\x11is_backup_pending"]\n\x14GetCompactionRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n\nerasure_id\x18\x03 \x01(\x04R\terasureId"\xa6\x03\n\x15GetCompactionResponse\x12\x18\n\x07enabled\x18\x01 \x01(\x08R\x07enabled\x12%\n\x0epass_requested\x18\x02 \x01(\x08R\rpassRequested\x12\'\n\x0fcompacted_bytes\x18\x03 \x01(\x04R\x0ecompactedBytes\x12\x1f\n\x0bdirty_bytes\x18\x04 \x01(\x04R\ndirtyBytes\x12@\n\x0elast_pass_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0clastPassTime\x12:\n\x08progress\x18\x06 \x01(\x0b2\x1e.malachi.v1.CompactionProgressR\x08progress\x12\x1b\n\twaits_for\x18\x07 \x01(\tR\x08waitsFor\x12\x14\n\x05error\x18\x08 \x01(\tR\x05error\x12/\n\x08erasures\x18\t \x03(\x0b2\x13.malachi.v1.ErasureR\x08erasures\x12 \n\x0cout_of_reach\x18\n \x03(\tR\noutOfReach"T\n\x12CompactionProgress\x12\x1d\n\ndone_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n\x0btotal_bytes\x18\x02 \x01(\x04R\ntotalBytes"\x90\x05\n\x07Erasure\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12/\n\x05state\x18\x02 \x01(\x0e2\x19.malachi.v1.Erasure.StateR\x05state\x12=\n\x0crequest_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0brequestTime\x12?\n\rcomplete_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12!\n\x0ckept_objects\x18\x05 \x01(\rR\x0bkeptObjects\x122\n\x06marker\x18\x06 \x01(\x0e2\x1a.malachi.v1.Erasure.MarkerR\x06marker\x12H\n\x12marker_expire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10markerExpireTime\x12+\n\x11unreached_buckets\x18\x17 \x01(\rR\x10unreachedBuckets\x12,\n\x0fremoved_records\x18\x18 \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01"c\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\r\n\tREWRITING\x10\x01\x12\x0b\n\x07PURGING\x10\x02\x12\x0c\n\x08COMPLETE\x10\x03\x12\r\n\tSEARCHING\x10\x04\x12\n\n\x06FAILED\x10\x05"O\n\x06Marker\x12\x16\n\x12MARKER_UNSPECIFIED\x10\x00\x12\x08\n\x04KEPT\x10\x01\x12\x08\n\x04NONE\x10\x02\x12\x0c\n\x08EXPIRING\x10\x03\x12\x0b\n\x07REMOVED\x10\x04B\x12\n\x10_removed_records2\x88\x02\n\x11CompactionService\x12Q\n\x0cCompactTopic\x12\x1f.malachi.v1.CompactTopicRequest\x1a .malachi.v1.CompactTopicResponse\x12E\n\x08EraseKey\x12\x1b.malachi.v1.EraseKeyRequest\x1a\x1c.malachi.v1.EraseKeyResponse\x12Y\n\rGetCompaction\x12 .malachi.v1.GetCompactionRequest\x1a!.malachi.v1.GetCompactionResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),

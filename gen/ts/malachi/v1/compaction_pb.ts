@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/compaction.proto.
  */
 export const file_malachi_v1_compaction: GenFile = /*@__PURE__*/
-  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkilAIKD0VyYXNlS2V5UmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSIAoDa2V5GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEg8KB2RyeV9ydW4YBCABKAgSGQoRa2V5X3NjaGVtYV9oZWFkZXIYBSABKAwSKAoLZGVjb2RlZF9rZXkYBiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSEAoIa2V5X3R5cGUYByABKAkSDAoEc2NhbhgIIAEoCBIYChBhY2NlcHRfdW5kZWNvZGVkGAkgASgIEjMKEG1hcmtlcl9yZXRlbnRpb24YCiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i0QEKEEVyYXNlS2V5UmVzcG9uc2USCwoDdWlkGAEgASgJEhIKCmVyYXN1cmVfaWQYAiABKAQSFAoMb3V0X29mX3JlYWNoGAMgAygJEh0KFWhhc19rZXlfc2NoZW1hX2hlYWRlchgEIAEoCBIZChFpc19iYWNrdXBfcGVuZGluZxgFIAEoCBIiCgVmb3JtcxgGIAMoCzITLm1hbGFjaGkudjEuS2V5Rm9ybRIoCgh3YXJuaW5ncxgHIAMoCzIWLm1hbGFjaGkudjEuS2V5UHJvYmxlbSJGChRHZXRDb21wYWN0aW9uUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSEgoKZXJhc3VyZV9pZBgDIAEoBCKzAgoVR2V0Q29tcGFjdGlvblJlc3BvbnNlEg8KB2VuYWJsZWQYASABKAgSFgoOcGFzc19yZXF1ZXN0ZWQYAiABKAgSFwoPY29tcGFjdGVkX2J5dGVzGAMgASgEEhMKC2RpcnR5X2J5dGVzGAQgASgEEjIKDmxhc3RfcGFzc190aW1lGAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCghwcm9ncmVzcxgGIAEoCzIeLm1hbGFjaGkudjEuQ29tcGFjdGlvblByb2dyZXNzEhEKCXdhaXRzX2ZvchgHIAEoCRINCgVlcnJvchgIIAEoCRIlCghlcmFzdXJlcxgJIAMoCzITLm1hbGFjaGkudjEuRXJhc3VyZRIUCgxvdXRfb2ZfcmVhY2gYCiADKAkiPQoSQ29tcGFjdGlvblByb2dyZXNzEhIKCmRvbmVfYnl0ZXMYASABKAQSEwoLdG90YWxfYnl0ZXMYAiABKAQihgQKB0VyYXN1cmUSCgoCaWQYASABKAQSKAoFc3RhdGUYAiABKA4yGS5tYWxhY2hpLnYxLkVyYXN1cmUuU3RhdGUSMAoMcmVxdWVzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIxCg1jb21wbGV0ZV90aW1lGAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIUCgxrZXB0X29iamVjdHMYBSABKA0SKgoGbWFya2VyGAYgASgOMhoubWFsYWNoaS52MS5FcmFzdXJlLk1hcmtlchI2ChJtYXJrZXJfZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhkKEXVucmVhY2hlZF9idWNrZXRzGBcgASgNEhwKD3JlbW92ZWRfcmVjb3JkcxgYIAEoBEgAiAEBIkgKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASDQoJUkVXUklUSU5HEAESCwoHUFVSR0lORxACEgwKCENPTVBMRVRFEAMiTwoGTWFya2VyEhYKEk1BUktFUl9VTlNQRUNJRklFRBAAEggKBEtFUFQQARIICgROT05FEAISDAoIRVhQSVJJTkcQAxILCgdSRU1PVkVEEARCEgoQX3JlbW92ZWRfcmVjb3JkczKIAgoRQ29tcGFjdGlvblNlcnZpY2USUQoMQ29tcGFjdFRvcGljEh8ubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXF1ZXN0GiAubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXNwb25zZRJFCghFcmFzZUtleRIbLm1hbGFjaGkudjEuRXJhc2VLZXlSZXF1ZXN0GhwubWFsYWNoaS52MS5FcmFzZUtleVJlc3BvbnNlElkKDUdldENvbXBhY3Rpb24SIC5tYWxhY2hpLnYxLkdldENvbXBhY3Rpb25SZXF1ZXN0GiEubWFsYWNoaS52MS5HZXRDb21wYWN0aW9uUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkikgIKD0VyYXNlS2V5UmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSIAoDa2V5GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEg8KB2RyeV9ydW4YBCABKAgSGQoRa2V5X3NjaGVtYV9oZWFkZXIYBSABKAwSKAoLZGVjb2RlZF9rZXkYBiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSEAoIa2V5X3R5cGUYByABKAkSGAoQYWNjZXB0X3VuZGVjb2RlZBgJIAEoCBIzChBtYXJrZXJfcmV0ZW50aW9uGAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uSgQICBAJUgRzY2FuIuMBChBFcmFzZUtleVJlc3BvbnNlEgsKA3VpZBgBIAEoCRISCgplcmFzdXJlX2lkGAIgASgEEhQKDG91dF9vZl9yZWFjaBgDIAMoCRIdChVoYXNfa2V5X3NjaGVtYV9oZWFkZXIYBCABKAgSIgoFZm9ybXMYBiADKAsyEy5tYWxhY2hpLnYxLktleUZvcm0SKAoId2FybmluZ3MYByADKAsyFi5tYWxhY2hpLnYxLktleVByb2JsZW0SEgoKaGFzX3NlYXJjaBgIIAEoCEoECAUQBlIRaXNfYmFja3VwX3BlbmRpbmciRgoUR2V0Q29tcGFjdGlvblJlcXVlc3QSDQoFdG9waWMYASABKAkSCwoDdWlkGAIgASgJEhIKCmVyYXN1cmVfaWQYAyABKAQiswIKFUdldENvbXBhY3Rpb25SZXNwb25zZRIPCgdlbmFibGVkGAEgASgIEhYKDnBhc3NfcmVxdWVzdGVkGAIgASgIEhcKD2NvbXBhY3RlZF9ieXRlcxgDIAEoBBITCgtkaXJ0eV9ieXRlcxgEIAEoBBIyCg5sYXN0X3Bhc3NfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMAoIcHJvZ3Jlc3MYBiABKAsyHi5tYWxhY2hpLnYxLkNvbXBhY3Rpb25Qcm9ncmVzcxIRCgl3YWl0c19mb3IYByABKAkSDQoFZXJyb3IYCCABKAkSJQoIZXJhc3VyZXMYCSADKAsyEy5tYWxhY2hpLnYxLkVyYXN1cmUSFAoMb3V0X29mX3JlYWNoGAogAygJIj0KEkNvbXBhY3Rpb25Qcm9ncmVzcxISCgpkb25lX2J5dGVzGAEgASgEEhMKC3RvdGFsX2J5dGVzGAIgASgEIqEECgdFcmFzdXJlEgoKAmlkGAEgASgEEigKBXN0YXRlGAIgASgOMhkubWFsYWNoaS52MS5FcmFzdXJlLlN0YXRlEjAKDHJlcXVlc3RfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASMQoNY29tcGxldGVfdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMa2VwdF9vYmplY3RzGAUgASgNEioKBm1hcmtlchgGIAEoDjIaLm1hbGFjaGkudjEuRXJhc3VyZS5NYXJrZXISNgoSbWFya2VyX2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIZChF1bnJlYWNoZWRfYnVja2V0cxgXIAEoDRIcCg9yZW1vdmVkX3JlY29yZHMYGCABKARIAIgBASJjCgVTdGF0ZRIVChFTVEFURV9VTlNQRUNJRklFRBAAEg0KCVJFV1JJVElORxABEgsKB1BVUkdJTkcQAhIMCghDT01QTEVURRADEg0KCVNFQVJDSElORxAEEgoKBkZBSUxFRBAFIk8KBk1hcmtlchIWChJNQVJLRVJfVU5TUEVDSUZJRUQQABIICgRLRVBUEAESCAoETk9ORRACEgwKCEVYUElSSU5HEAMSCwoHUkVNT1ZFRBAEQhIKEF9yZW1vdmVkX3JlY29yZHMyiAIKEUNvbXBhY3Rpb25TZXJ2aWNlElEKDENvbXBhY3RUb3BpYxIfLm1hbGFjaGkudjEuQ29tcGFjdFRvcGljUmVxdWVzdBogLm1hbGFjaGkudjEuQ29tcGFjdFRvcGljUmVzcG9uc2USRQoIRXJhc2VLZXkSGy5tYWxhY2hpLnYxLkVyYXNlS2V5UmVxdWVzdBocLm1hbGFjaGkudjEuRXJhc2VLZXlSZXNwb25zZRJZCg1HZXRDb21wYWN0aW9uEiAubWFsYWNoaS52MS5HZXRDb21wYWN0aW9uUmVxdWVzdBohLm1hbGFjaGkudjEuR2V0Q29tcGFjdGlvblJlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.CompactTopicRequest
@@ -73,8 +73,9 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
   uid: string;
 
   /**
-   * The stored bytes of the key, which is never logged. It stays in the tombstone: see
-   * `Erasure.marker`. A key in `text` or `json` is refused if the topic has it only with a schema.
+   * The key, which is never logged. It stays in the tombstone: see `Erasure.marker`. In `data`, it
+   * is the stored bytes. In `text` or `json`, it is erased like `decoded_key`, unless
+   * `key_schema_header` is set.
    *
    * @generated from field: malachi.v1.Payload key = 3;
    */
@@ -97,7 +98,8 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
 
   /**
    * Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
-   * topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey.
+   * topic's keys have schemas, the call scans the topic, and its errors are those of ResolveKey. If
+   * they seem plain, the erasure makes sure of that in the background.
    *
    * @generated from field: malachi.v1.Payload decoded_key = 6;
    */
@@ -109,13 +111,6 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
    * @generated from field: string key_type = 7;
    */
   keyType: string;
-
-  /**
-   * With `decoded_key`: scan the topic even if its keys seem to have no schema.
-   *
-   * @generated from field: bool scan = 8;
-   */
-  scan: boolean;
 
   /**
    * With `decoded_key`: erase even if the schemas of some keys are not available.
@@ -174,13 +169,6 @@ export type EraseKeyResponse = Message<"malachi.v1.EraseKeyResponse"> & {
   hasKeySchemaHeader: boolean;
 
   /**
-   * The bucket does not record the erasure yet, so a restore would not resume it.
-   *
-   * @generated from field: bool is_backup_pending = 5;
-   */
-  isBackupPending: boolean;
-
-  /**
    * The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
    * pass.
    *
@@ -194,6 +182,13 @@ export type EraseKeyResponse = Message<"malachi.v1.EraseKeyResponse"> & {
    * @generated from field: repeated malachi.v1.KeyProblem warnings = 7;
    */
   warnings: KeyProblem[];
+
+  /**
+   * The erasure searches the topic for other forms in the background, and erases them too.
+   *
+   * @generated from field: bool has_search = 8;
+   */
+  hasSearch: boolean;
 };
 
 /**
@@ -449,6 +444,22 @@ export enum Erasure_State {
    * @generated from enum value: COMPLETE = 3;
    */
   COMPLETE = 3,
+
+  /**
+   * The topic is being searched for other encodings of the key, before it is rewritten.
+   *
+   * @generated from enum value: SEARCHING = 4;
+   */
+  SEARCHING = 4,
+
+  /**
+   * The plain key is erased, but the search has found records that may have the key in another
+   * encoding, and that it could not erase safely. Repeat the call, which erases them or says why
+   * it cannot.
+   *
+   * @generated from enum value: FAILED = 5;
+   */
+  FAILED = 5,
 }
 
 /**
@@ -476,7 +487,7 @@ export enum Erasure_Marker {
   KEPT = 1,
 
   /**
-   * The erasure is for a partition that needed no tombstone.
+   * The erasure needed no tombstone, or the topic is a mirror.
    *
    * @generated from enum value: NONE = 2;
    */
@@ -525,7 +536,8 @@ export const CompactionService: GenService<{
   /**
    * EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
    * brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-   * not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+   * not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+   * mirror, it appends no tombstone, and removes the records that have been copied so far.
    *
    * After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
    * the records that were written since the previous one.

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
@@ -73,22 +74,22 @@ func (w *World) AppendMarker(
 	r *metadata.Range,
 	key []byte,
 	headers ...batch.RecordHeader,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	marker := batch.Record{Key: key, Headers: headers, Tombstone: true, Erase: len(headers) == 0}
 	at, o := storage.PositionOfKey(key), batch.Options{}
 	if r.Partition.Pinned {
 		at, o = r.Slice.First(), batch.Options{Pinned: true, Slice: r.Slice}
 	}
 	seg := w.SealBatches(t, at, w.BuildBatch(o, marker))
-	return seg.ID.Range, seg.Base, nil
+	return compaction.Appended{Range: seg.ID.Range, Offset: seg.Base, Time: seg.CreateTime}, nil
 }
 
 // Checkpoint implements compactor.Appender with a segment of its own.
 func (w *World) Checkpoint(
 	_ context.Context, t *metadata.Topic, r *metadata.Range,
-) (storage.RangeID, storage.Offset, error) {
+) (compaction.Appended, error) {
 	seg := w.SealBatches(t, r.Slice.First(), w.BuildBatch(batch.Options{Kind: batch.KindControl}, batch.Record{}))
-	return seg.ID.Range, seg.Base, nil
+	return compaction.Appended{Range: seg.ID.Range, Offset: seg.Base, Time: seg.CreateTime}, nil
 }
 
 // FindHolders implements compactor.Appender.

@@ -195,7 +195,9 @@ type TopicCompaction struct {
 	FinishTime int64                  `protobuf:"fixed64,3,opt,name=finish_time,json=finishTime,proto3" json:"finish_time,omitempty"`
 	Erasures   []*ErasureRecord       `protobuf:"bytes,4,rep,name=erasures,proto3" json:"erasures,omitempty"`
 	// From level 21.
-	Markers       []*MarkerSet `protobuf:"bytes,5,rep,name=markers,proto3" json:"markers,omitempty"`
+	Markers []*MarkerSet `protobuf:"bytes,5,rep,name=markers,proto3" json:"markers,omitempty"`
+	// From level 24.
+	Failed        []uint64 `protobuf:"varint,6,rep,packed,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -261,6 +263,13 @@ func (x *TopicCompaction) GetErasures() []*ErasureRecord {
 func (x *TopicCompaction) GetMarkers() []*MarkerSet {
 	if x != nil {
 		return x.Markers
+	}
+	return nil
+}
+
+func (x *TopicCompaction) GetFailed() []uint64 {
+	if x != nil {
+		return x.Failed
 	}
 	return nil
 }
@@ -429,8 +438,11 @@ type ErasureRecord struct {
 	Request         uint64 `protobuf:"fixed64,13,opt,name=request,proto3" json:"request,omitempty"`
 	Removed         uint64 `protobuf:"varint,14,opt,name=removed,proto3" json:"removed,omitempty"`
 	MarkerRetention int64  `protobuf:"varint,15,opt,name=marker_retention,json=markerRetention,proto3" json:"marker_retention,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// From level 24.
+	Search        uint32 `protobuf:"varint,16,opt,name=search,proto3" json:"search,omitempty"`
+	IsAtEnd       bool   `protobuf:"varint,17,opt,name=is_at_end,json=isAtEnd,proto3" json:"is_at_end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ErasureRecord) Reset() {
@@ -568,12 +580,28 @@ func (x *ErasureRecord) GetMarkerRetention() int64 {
 	return 0
 }
 
+func (x *ErasureRecord) GetSearch() uint32 {
+	if x != nil {
+		return x.Search
+	}
+	return 0
+}
+
+func (x *ErasureRecord) GetIsAtEnd() bool {
+	if x != nil {
+		return x.IsAtEnd
+	}
+	return false
+}
+
 type RangeCompaction struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Clean         uint64                 `protobuf:"varint,1,opt,name=clean,proto3" json:"clean,omitempty"`
-	Wanted        uint64                 `protobuf:"varint,2,opt,name=wanted,proto3" json:"wanted,omitempty"`
-	Aging         *TombstoneMark         `protobuf:"bytes,3,opt,name=aging,proto3" json:"aging,omitempty"`
-	Purged        *TombstoneMark         `protobuf:"bytes,4,opt,name=purged,proto3" json:"purged,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Clean  uint64                 `protobuf:"varint,1,opt,name=clean,proto3" json:"clean,omitempty"`
+	Wanted uint64                 `protobuf:"varint,2,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	Aging  *TombstoneMark         `protobuf:"bytes,3,opt,name=aging,proto3" json:"aging,omitempty"`
+	Purged *TombstoneMark         `protobuf:"bytes,4,opt,name=purged,proto3" json:"purged,omitempty"`
+	// From level 24.
+	Plain         uint64 `protobuf:"varint,5,opt,name=plain,proto3" json:"plain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -634,6 +662,13 @@ func (x *RangeCompaction) GetPurged() *TombstoneMark {
 		return x.Purged
 	}
 	return nil
+}
+
+func (x *RangeCompaction) GetPlain() uint64 {
+	if x != nil {
+		return x.Plain
+	}
+	return 0
 }
 
 type TombstoneMark struct {
@@ -857,14 +892,15 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"totalBytes\x12\x18\n" +
 	"\awaiting\x18\x04 \x01(\tR\awaiting\x12\x14\n" +
 	"\x05error\x18\x05 \x01(\tR\x05error\"\x0f\n" +
-	"\rPurgeResponse\"\xe2\x01\n" +
+	"\rPurgeResponse\"\xfa\x01\n" +
 	"\x0fTopicCompaction\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x1a\n" +
 	"\bfinished\x18\x02 \x01(\rR\bfinished\x12\x1f\n" +
 	"\vfinish_time\x18\x03 \x01(\x10R\n" +
 	"finishTime\x12>\n" +
 	"\berasures\x18\x04 \x03(\v2\".malachi.internal.v1.ErasureRecordR\berasures\x128\n" +
-	"\amarkers\x18\x05 \x03(\v2\x1e.malachi.internal.v1.MarkerSetR\amarkers\"\xc9\x01\n" +
+	"\amarkers\x18\x05 \x03(\v2\x1e.malachi.internal.v1.MarkerSetR\amarkers\x12\x16\n" +
+	"\x06failed\x18\x06 \x03(\x04R\x06failed\"\xc9\x01\n" +
 	"\tMarkerSet\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\frequest_time\x18\x02 \x01(\x10R\vrequestTime\x12\x12\n" +
@@ -875,7 +911,7 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\fRangeMarkers\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1b\n" +
 	"\trange_seq\x18\x02 \x01(\rR\brangeSeq\x12\x18\n" +
-	"\aoffsets\x18\x03 \x03(\x04R\aoffsets\"\xdc\x03\n" +
+	"\aoffsets\x18\x03 \x03(\x04R\aoffsets\"\x90\x04\n" +
 	"\rErasureRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x1a\n" +
@@ -892,12 +928,15 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\fmarker_state\x18\f \x01(\rR\vmarkerState\x12\x18\n" +
 	"\arequest\x18\r \x01(\x06R\arequest\x12\x18\n" +
 	"\aremoved\x18\x0e \x01(\x04R\aremoved\x12)\n" +
-	"\x10marker_retention\x18\x0f \x01(\x03R\x0fmarkerRetention\"\xb5\x01\n" +
+	"\x10marker_retention\x18\x0f \x01(\x03R\x0fmarkerRetention\x12\x16\n" +
+	"\x06search\x18\x10 \x01(\rR\x06search\x12\x1a\n" +
+	"\tis_at_end\x18\x11 \x01(\bR\aisAtEnd\"\xcb\x01\n" +
 	"\x0fRangeCompaction\x12\x14\n" +
 	"\x05clean\x18\x01 \x01(\x04R\x05clean\x12\x16\n" +
 	"\x06wanted\x18\x02 \x01(\x04R\x06wanted\x128\n" +
 	"\x05aging\x18\x03 \x01(\v2\".malachi.internal.v1.TombstoneMarkR\x05aging\x12:\n" +
-	"\x06purged\x18\x04 \x01(\v2\".malachi.internal.v1.TombstoneMarkR\x06purged\"O\n" +
+	"\x06purged\x18\x04 \x01(\v2\".malachi.internal.v1.TombstoneMarkR\x06purged\x12\x14\n" +
+	"\x05plain\x18\x05 \x01(\x04R\x05plain\"O\n" +
 	"\rTombstoneMark\x12\x16\n" +
 	"\x06before\x18\x01 \x01(\x04R\x06before\x12\x12\n" +
 	"\x04pass\x18\x02 \x01(\rR\x04pass\x12\x12\n" +

@@ -7381,6 +7381,8 @@ type Compact struct {
 	//	*Compact_ReplaceSegments
 	//	*Compact_FinishPass
 	//	*Compact_CompleteErasures
+	//	*Compact_NotePlainKeys
+	//	*Compact_EndSearch
 	Step          isCompact_Step `protobuf_oneof:"step"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -7498,6 +7500,24 @@ func (x *Compact) GetCompleteErasures() *CompleteErasures {
 	return nil
 }
 
+func (x *Compact) GetNotePlainKeys() *NotePlainKeys {
+	if x != nil {
+		if x, ok := x.Step.(*Compact_NotePlainKeys); ok {
+			return x.NotePlainKeys
+		}
+	}
+	return nil
+}
+
+func (x *Compact) GetEndSearch() *EndSearch {
+	if x != nil {
+		if x, ok := x.Step.(*Compact_EndSearch); ok {
+			return x.EndSearch
+		}
+	}
+	return nil
+}
+
 type isCompact_Step interface {
 	isCompact_Step()
 }
@@ -7526,6 +7546,15 @@ type Compact_CompleteErasures struct {
 	CompleteErasures *CompleteErasures `protobuf:"bytes,9,opt,name=complete_erasures,json=completeErasures,proto3,oneof"`
 }
 
+type Compact_NotePlainKeys struct {
+	// From level 24.
+	NotePlainKeys *NotePlainKeys `protobuf:"bytes,10,opt,name=note_plain_keys,json=notePlainKeys,proto3,oneof"`
+}
+
+type Compact_EndSearch struct {
+	EndSearch *EndSearch `protobuf:"bytes,11,opt,name=end_search,json=endSearch,proto3,oneof"`
+}
+
 func (*Compact_RequestPass) isCompact_Step() {}
 
 func (*Compact_RequestErasure) isCompact_Step() {}
@@ -7538,6 +7567,114 @@ func (*Compact_FinishPass) isCompact_Step() {}
 
 func (*Compact_CompleteErasures) isCompact_Step() {}
 
+func (*Compact_NotePlainKeys) isCompact_Step() {}
+
+func (*Compact_EndSearch) isCompact_Step() {}
+
+type NotePlainKeys struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Range         *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	Before        uint64                 `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NotePlainKeys) Reset() {
+	*x = NotePlainKeys{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NotePlainKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NotePlainKeys) ProtoMessage() {}
+
+func (x *NotePlainKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NotePlainKeys.ProtoReflect.Descriptor instead.
+func (*NotePlainKeys) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *NotePlainKeys) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *NotePlainKeys) GetBefore() uint64 {
+	if x != nil {
+		return x.Before
+	}
+	return 0
+}
+
+type EndSearch struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Failed        bool                   `protobuf:"varint,2,opt,name=failed,proto3" json:"failed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndSearch) Reset() {
+	*x = EndSearch{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndSearch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndSearch) ProtoMessage() {}
+
+func (x *EndSearch) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndSearch.ProtoReflect.Descriptor instead.
+func (*EndSearch) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *EndSearch) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *EndSearch) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
 type BeginPass struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Pass          uint32                 `protobuf:"varint,1,opt,name=pass,proto3" json:"pass,omitempty"`
@@ -7548,7 +7685,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7560,7 +7697,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7573,7 +7710,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -7598,15 +7735,17 @@ type ReplaceSegments struct {
 	// From level 21.
 	RemovedMarkers bool `protobuf:"varint,4,opt,name=removed_markers,json=removedMarkers,proto3" json:"removed_markers,omitempty"`
 	// From level 22.
-	MarkerSet     uint32           `protobuf:"varint,5,opt,name=marker_set,json=markerSet,proto3" json:"marker_set,omitempty"`
-	Erased        []*ErasedRecords `protobuf:"bytes,6,rep,name=erased,proto3" json:"erased,omitempty"`
+	MarkerSet uint32           `protobuf:"varint,5,opt,name=marker_set,json=markerSet,proto3" json:"marker_set,omitempty"`
+	Erased    []*ErasedRecords `protobuf:"bytes,6,rep,name=erased,proto3" json:"erased,omitempty"`
+	// From level 24.
+	Superseded    *TombstoneMark `protobuf:"bytes,7,opt,name=superseded,proto3" json:"superseded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7618,7 +7757,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7631,7 +7770,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -7676,6 +7815,13 @@ func (x *ReplaceSegments) GetErased() []*ErasedRecords {
 	return nil
 }
 
+func (x *ReplaceSegments) GetSuperseded() *TombstoneMark {
+	if x != nil {
+		return x.Superseded
+	}
+	return nil
+}
+
 type ErasedRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Request       uint64                 `protobuf:"fixed64,1,opt,name=request,proto3" json:"request,omitempty"`
@@ -7686,7 +7832,7 @@ type ErasedRecords struct {
 
 func (x *ErasedRecords) Reset() {
 	*x = ErasedRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7698,7 +7844,7 @@ func (x *ErasedRecords) String() string {
 func (*ErasedRecords) ProtoMessage() {}
 
 func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7711,7 +7857,7 @@ func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErasedRecords.ProtoReflect.Descriptor instead.
 func (*ErasedRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ErasedRecords) GetRequest() uint64 {
@@ -7744,7 +7890,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7756,7 +7902,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7769,7 +7915,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -7826,7 +7972,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7838,7 +7984,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7851,7 +7997,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -7893,7 +8039,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7905,7 +8051,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7918,7 +8064,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -7966,7 +8112,7 @@ type TopicPartitions struct {
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7978,7 +8124,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7991,7 +8137,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -8077,7 +8223,7 @@ type MirrorRecord struct {
 
 func (x *MirrorRecord) Reset() {
 	*x = MirrorRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8089,7 +8235,7 @@ func (x *MirrorRecord) String() string {
 func (*MirrorRecord) ProtoMessage() {}
 
 func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8102,7 +8248,7 @@ func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRecord.ProtoReflect.Descriptor instead.
 func (*MirrorRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{75}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *MirrorRecord) GetState() uint32 {
@@ -8139,7 +8285,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8151,7 +8297,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8164,7 +8310,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{76}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -8218,7 +8364,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8230,7 +8376,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8243,7 +8389,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{77}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -8331,7 +8477,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8343,7 +8489,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8356,7 +8502,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{78}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -8433,7 +8579,7 @@ type EndAdoption struct {
 
 func (x *EndAdoption) Reset() {
 	*x = EndAdoption{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8445,7 +8591,7 @@ func (x *EndAdoption) String() string {
 func (*EndAdoption) ProtoMessage() {}
 
 func (x *EndAdoption) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8458,7 +8604,7 @@ func (x *EndAdoption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndAdoption.ProtoReflect.Descriptor instead.
 func (*EndAdoption) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{79}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *EndAdoption) GetName() string {
@@ -9139,7 +9285,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\aDropArc\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\rR\x06target\"\"\n" +
 	"\fBuriedTopics\x12\x12\n" +
-	"\x04uids\x18\x01 \x01(\fR\x04uids\"\x83\x04\n" +
+	"\x04uids\x18\x01 \x01(\fR\x04uids\"\x92\x05\n" +
 	"\aCompact\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -9152,12 +9298,22 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10replace_segments\x18\a \x01(\v2$.malachi.internal.v1.ReplaceSegmentsH\x00R\x0freplaceSegments\x12B\n" +
 	"\vfinish_pass\x18\b \x01(\v2\x1f.malachi.internal.v1.FinishPassH\x00R\n" +
 	"finishPass\x12T\n" +
-	"\x11complete_erasures\x18\t \x01(\v2%.malachi.internal.v1.CompleteErasuresH\x00R\x10completeErasuresB\x06\n" +
-	"\x04step\"@\n" +
+	"\x11complete_erasures\x18\t \x01(\v2%.malachi.internal.v1.CompleteErasuresH\x00R\x10completeErasures\x12L\n" +
+	"\x0fnote_plain_keys\x18\n" +
+	" \x01(\v2\".malachi.internal.v1.NotePlainKeysH\x00R\rnotePlainKeys\x12?\n" +
+	"\n" +
+	"end_search\x18\v \x01(\v2\x1e.malachi.internal.v1.EndSearchH\x00R\tendSearchB\x06\n" +
+	"\x04step\"\\\n" +
+	"\rNotePlainKeys\x123\n" +
+	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x16\n" +
+	"\x06before\x18\x02 \x01(\x04R\x06before\"3\n" +
+	"\tEndSearch\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
+	"\x06failed\x18\x02 \x01(\bR\x06failed\"@\n" +
 	"\tBeginPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12\x1f\n" +
 	"\vgrace_ended\x18\x02 \x01(\x10R\n" +
-	"graceEnded\"\x9c\x02\n" +
+	"graceEnded\"\xe0\x02\n" +
 	"\x0fReplaceSegments\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x128\n" +
 	"\x05entry\x18\x02 \x01(\v2\".malachi.internal.v1.SegmentRecordR\x05entry\x12\x16\n" +
@@ -9165,7 +9321,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\x12\x1d\n" +
 	"\n" +
 	"marker_set\x18\x05 \x01(\rR\tmarkerSet\x12:\n" +
-	"\x06erased\x18\x06 \x03(\v2\".malachi.internal.v1.ErasedRecordsR\x06erased\"C\n" +
+	"\x06erased\x18\x06 \x03(\v2\".malachi.internal.v1.ErasedRecordsR\x06erased\x12B\n" +
+	"\n" +
+	"superseded\x18\a \x01(\v2\".malachi.internal.v1.TombstoneMarkR\n" +
+	"superseded\"C\n" +
 	"\rErasedRecords\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x06R\arequest\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\"\xdf\x01\n" +
@@ -9334,7 +9493,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -9411,30 +9570,33 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*DropArc)(nil),                // 72: malachi.internal.v1.DropArc
 	(*BuriedTopics)(nil),           // 73: malachi.internal.v1.BuriedTopics
 	(*Compact)(nil),                // 74: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 75: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 76: malachi.internal.v1.ReplaceSegments
-	(*ErasedRecords)(nil),          // 77: malachi.internal.v1.ErasedRecords
-	(*FinishPass)(nil),             // 78: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 79: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 80: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 81: malachi.internal.v1.TopicPartitions
-	(*MirrorRecord)(nil),           // 82: malachi.internal.v1.MirrorRecord
-	(*RangePartition)(nil),         // 83: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 84: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 85: malachi.internal.v1.TopicHold
-	(*EndAdoption)(nil),            // 86: malachi.internal.v1.EndAdoption
-	(*PutKafkaGroup)(nil),          // 87: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 88: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 89: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 90: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 91: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 92: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 93: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 94: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 95: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 96: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 97: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 98: malachi.internal.v1.ErasureRecord
+	(*NotePlainKeys)(nil),          // 75: malachi.internal.v1.NotePlainKeys
+	(*EndSearch)(nil),              // 76: malachi.internal.v1.EndSearch
+	(*BeginPass)(nil),              // 77: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 78: malachi.internal.v1.ReplaceSegments
+	(*ErasedRecords)(nil),          // 79: malachi.internal.v1.ErasedRecords
+	(*FinishPass)(nil),             // 80: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 81: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 82: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 83: malachi.internal.v1.TopicPartitions
+	(*MirrorRecord)(nil),           // 84: malachi.internal.v1.MirrorRecord
+	(*RangePartition)(nil),         // 85: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 86: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 87: malachi.internal.v1.TopicHold
+	(*EndAdoption)(nil),            // 88: malachi.internal.v1.EndAdoption
+	(*PutKafkaGroup)(nil),          // 89: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 90: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 91: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 92: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 93: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 94: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 95: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 96: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 97: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 98: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 99: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 100: malachi.internal.v1.ErasureRecord
+	(*TombstoneMark)(nil),          // 101: malachi.internal.v1.TombstoneMark
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -9467,11 +9629,11 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	51,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
 	74,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	87,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	88,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	89,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	90,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	91,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	89,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	90,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	91,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	92,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	93,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
 	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
@@ -9479,7 +9641,7 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	32,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
 	29,  // 40: malachi.internal.v1.MetadataCommand.end_drain:type_name -> malachi.internal.v1.EndDrain
 	40,  // 41: malachi.internal.v1.MetadataCommand.set_min_ranges:type_name -> malachi.internal.v1.SetMinRanges
-	86,  // 42: malachi.internal.v1.MetadataCommand.end_adoption:type_name -> malachi.internal.v1.EndAdoption
+	88,  // 42: malachi.internal.v1.MetadataCommand.end_adoption:type_name -> malachi.internal.v1.EndAdoption
 	34,  // 43: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
 	9,   // 44: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
 	34,  // 45: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
@@ -9488,24 +9650,24 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	13,  // 48: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
 	15,  // 49: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
 	0,   // 50: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	92,  // 51: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	94,  // 51: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
 	16,  // 52: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	93,  // 53: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	93,  // 54: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	92,  // 55: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	95,  // 53: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	95,  // 54: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	94,  // 55: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	19,  // 56: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
 	20,  // 57: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	93,  // 58: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	93,  // 59: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
-	92,  // 60: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	95,  // 58: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	95,  // 59: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
+	94,  // 60: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	23,  // 61: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
 	26,  // 62: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	84,  // 63: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 64: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	82,  // 65: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	86,  // 63: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	87,  // 64: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	84,  // 65: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
 	26,  // 66: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	84,  // 67: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 68: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	86,  // 67: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	87,  // 68: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
 	34,  // 69: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
 	34,  // 70: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
 	35,  // 71: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
@@ -9542,46 +9704,50 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	61,  // 102: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
 	60,  // 103: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
 	58,  // 104: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	94,  // 105: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	96,  // 105: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
 	59,  // 106: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
 	62,  // 107: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
 	34,  // 108: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
 	5,   // 109: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
 	63,  // 110: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
 	12,  // 111: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	95,  // 112: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	96,  // 113: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	83,  // 114: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	97,  // 112: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	98,  // 113: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	85,  // 114: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
 	9,   // 115: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
 	57,  // 116: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
 	26,  // 117: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
 	6,   // 118: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
 	30,  // 119: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
 	66,  // 120: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	97,  // 121: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	81,  // 122: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	84,  // 123: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 124: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	99,  // 121: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	83,  // 122: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	86,  // 123: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	87,  // 124: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
 	39,  // 125: malachi.internal.v1.TopicRecord.last_decision:type_name -> malachi.internal.v1.RangeDecision
 	30,  // 126: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
 	23,  // 127: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
 	23,  // 128: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	98,  // 129: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	75,  // 130: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	76,  // 131: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	78,  // 132: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	80,  // 133: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	34,  // 134: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 135: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	77,  // 136: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
-	79,  // 137: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	34,  // 138: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	82,  // 139: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	140, // [140:140] is the sub-list for method output_type
-	140, // [140:140] is the sub-list for method input_type
-	140, // [140:140] is the sub-list for extension type_name
-	140, // [140:140] is the sub-list for extension extendee
-	0,   // [0:140] is the sub-list for field type_name
+	100, // 129: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	77,  // 130: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	78,  // 131: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	80,  // 132: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	82,  // 133: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	75,  // 134: malachi.internal.v1.Compact.note_plain_keys:type_name -> malachi.internal.v1.NotePlainKeys
+	76,  // 135: malachi.internal.v1.Compact.end_search:type_name -> malachi.internal.v1.EndSearch
+	34,  // 136: malachi.internal.v1.NotePlainKeys.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 137: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	57,  // 138: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	79,  // 139: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	101, // 140: malachi.internal.v1.ReplaceSegments.superseded:type_name -> malachi.internal.v1.TombstoneMark
+	81,  // 141: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	34,  // 142: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	84,  // 143: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	144, // [144:144] is the sub-list for method output_type
+	144, // [144:144] is the sub-list for method input_type
+	144, // [144:144] is the sub-list for extension type_name
+	144, // [144:144] is the sub-list for extension extendee
+	0,   // [0:144] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -9648,16 +9814,18 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_ReplaceSegments)(nil),
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
+		(*Compact_NotePlainKeys)(nil),
+		(*Compact_EndSearch)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[77].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[78].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[79].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[80].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   80,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

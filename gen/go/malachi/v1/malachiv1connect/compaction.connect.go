@@ -67,7 +67,8 @@ type CompactionServiceClient interface {
 	CompactTopic(context.Context, *v1.CompactTopicRequest) (*v1.CompactTopicResponse, error)
 	// EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
 	// brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-	// not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+	// not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+	// mirror, it appends no tombstone, and removes the records that have been copied so far.
 	//
 	// After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
 	// the records that were written since the previous one.
@@ -90,7 +91,8 @@ type CompactionServiceHandler interface {
 	CompactTopic(context.Context, *v1.CompactTopicRequest) (*v1.CompactTopicResponse, error)
 	// EraseKey appends a tombstone, and starts to remove all earlier records of its key from the
 	// brokers and the bucket. This cannot be undone, and is refused for a protected topic. It does
-	// not need the setting `compaction`. GetCompaction reports when the erasure is complete.
+	// not need the setting `compaction`. GetCompaction reports when the erasure is complete. In a
+	// mirror, it appends no tombstone, and removes the records that have been copied so far.
 	//
 	// After an error, the key may be deleted but not erased, so repeat the call. Each call also erases
 	// the records that were written since the previous one.
