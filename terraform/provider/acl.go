@@ -15,8 +15,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
-	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -86,6 +84,7 @@ type acl struct{ managed }
 const (
 	keptACL     = "kept acl"     // the plan leaves a resource unchanged
 	releasedACL = "released acl" // the plan destroys or changes a resource
+	addedACL    = "added acl"    // the plan creates a resource, or the replacement of one
 	createdACL  = "created acl"  // the apply creates a resource
 )
 
@@ -116,7 +115,8 @@ func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.S
 			"resource_type": enum("resource_type", v1.Acl_ResourceType_value),
 			"resource_name": schema.StringAttribute{
 				Required: true, PlanModifiers: replaces,
-				Description: "A name or a prefix, or `*` for all. The cluster's name is `kafka-cluster`.",
+				Description: "A name or a prefix, or `*` for all. The cluster's name is `kafka-cluster`. " +
+					"The plan refuses a DENY ACL for a pattern such as `cards.*`.",
 			},
 			"permission": schema.StringAttribute{
 				Optional: true, Computed: true, Default: stringdefault.StaticString(allowPermission),
@@ -139,40 +139,63 @@ func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, re
 	if a.cluster == nil {
 		return
 	}
-	if !req.Plan.Raw.IsNull() {
-		warnOfIneffectiveDeny(ctx, req.Plan, &resp.Diagnostics)
-	}
 	var m aclModel
-	switch {
-	case !req.State.Raw.IsNull():
+	// Terraform plans again during the apply, when all values are known.
+	if !req.Plan.Raw.IsNull() && req.Plan.Raw.IsFullyKnown() {
+		resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+		refuseIneffectiveDeny(m, &resp.Diagnostics)
+		if req.State.Raw.IsNull() {
+			a.planNew(m, &resp.Diagnostics)
+		}
+	}
+	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
 		a.planExisting(m, req.Plan.Raw.Equal(req.State.Raw), &resp.Diagnostics)
-	case !req.Plan.Raw.IsNull() && req.Plan.Raw.IsFullyKnown():
-		resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-		if err := m.toACL().Validate(); err != nil {
-			resp.Diagnostics.AddError(errorText(err), "")
-		}
 	}
 }
 
-// warnOfIneffectiveDeny warns of a DENY ACL that no topic can match. Every prefix of a valid name
-// is a valid name, so one check serves both pattern types.
-func warnOfIneffectiveDeny(ctx context.Context, plan tfsdk.Plan, diags *diag.Diagnostics) {
-	var permission, resourceType, patternType, name types.String
-	at := path.Root("resource_name")
-	diags.Append(plan.GetAttribute(ctx, path.Root("permission"), &permission)...)
-	diags.Append(plan.GetAttribute(ctx, path.Root("resource_type"), &resourceType)...)
-	diags.Append(plan.GetAttribute(ctx, path.Root("pattern_type"), &patternType)...)
-	diags.Append(plan.GetAttribute(ctx, at, &name)...)
-	deniesTopic := permission.ValueString() == denyPermission && resourceType.ValueString() == v1.Acl_TOPIC.String()
-	isWildcard := name.ValueString() == "*" && patternType.ValueString() != prefixed
-	if !deniesTopic || isWildcard || name.IsUnknown() {
+// refuseIneffectiveDeny refuses a DENY ACL that is written like a grant's pattern, or that no topic
+// can match. Every prefix of a valid name is a valid name, so one check serves both pattern types.
+func refuseIneffectiveDeny(m aclModel, diags *diag.Diagnostics) {
+	if !m.denies() {
 		return
 	}
-	if err := metadata.ValidTopicName(name.ValueString()); err != nil {
-		diags.AddAttributeWarning(at, fmt.Sprintf("the DENY ACL for %s denies nothing: no topic can match it", name),
-			errorText(err)+`. For a prefix, set pattern_type = "PREFIXED" and omit the "*". `+
-				`For all topics, use the LITERAL name "*".`)
+	refuse := func(attribute, value, advice string) {
+		summary := fmt.Sprintf("the DENY ACL for %q would deny nothing", value)
+		diags.AddAttributeError(path.Root(attribute), summary, advice)
+	}
+	if m.Principal != access.Everyone && strings.HasSuffix(m.Principal, "*") {
+		refuse("principal", m.Principal, `A principal is not a pattern. Declare an ACL for each user, or use "User:*".`)
+	}
+	switch err := metadata.ValidTopicName(m.ResourceName); {
+	case m.ResourceName == "*" && m.PatternType == literal:
+	case strings.HasSuffix(m.ResourceName, "*"):
+		refuse("resource_name", m.ResourceName, `A name is not a pattern. For a prefix, set pattern_type = "PREFIXED" `+
+			`and omit the "*". For all names, use the LITERAL name "*".`)
+	case m.ResourceType == v1.Acl_TOPIC.String() && err != nil:
+		refuse("resource_name", m.ResourceName, "No topic can match it: "+errorText(err)+".")
+	}
+}
+
+func (a *acl) planNew(m aclModel, diags *diag.Diagnostics) {
+	if err := m.toACL().Validate(); err != nil {
+		diags.AddError(errorText(err), "")
+	}
+	a.cluster.markManaged(addedACL, m.key())
+	a.refuseMovedDeny(m, diags)
+}
+
+// refuseMovedDeny refuses a plan that deletes a DENY ACL at one address and creates it at another,
+// because Terraform may do that in this order. The caller has set its own mark, so whichever
+// resource is planned last sees both.
+func (a *acl) refuseMovedDeny(m aclModel, diags *diag.Diagnostics) {
+	moves := a.cluster.isManaged(addedACL, m.key()) && a.cluster.isManaged(releasedACL, m.key())
+	// Under create_before_destroy, the apply plans the deletion again, which Delete then skips.
+	if m.denies() && moves && !a.cluster.isManaged(createdACL, m.key()) {
+		diags.AddError(
+			fmt.Sprintf("this plan would delete a DENY ACL and create it again: %s for %s", m.toACL(), m.Principal),
+			"The ACL moves to another resource, and would deny nothing in between. Add a `moved` block from its old "+
+				"address to its new one. For a list of ACLs, use `for_each` instead of `count`.")
 	}
 }
 
@@ -192,6 +215,7 @@ func (a *acl) planExisting(m aclModel, isUnchanged bool, diags *diag.Diagnostics
 			"Two resources in the state have this ACL. Run `terraform state rm` for the resource that you are "+
 				"removing or changing, and plan again.")
 	}
+	a.refuseMovedDeny(m, diags)
 }
 
 func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest, diags *diag.Diagnostics) {

@@ -21,9 +21,12 @@ import (
 )
 
 // aclsOf declares an ALLOW and a DENY ACL for each user, by its index.
-func aclsOf(createsFirst bool, users ...string) (hcl string) {
-	for _, permission := range []string{allowPermission, denyPermission} {
-		hcl += fmt.Sprintf(`
+func aclsOf(createsFirst bool, users ...string) string {
+	return countACLs(allowPermission, createsFirst, users...) + countACLs(denyPermission, createsFirst, users...)
+}
+
+func countACLs(permission string, createsFirst bool, users ...string) string {
+	return fmt.Sprintf(`
 resource "malachi_acl" %q {
   count         = %d
   principal     = "User:${["%s"][count.index]}"
@@ -33,8 +36,6 @@ resource "malachi_acl" %q {
   resource_name = "cards"
   lifecycle { create_before_destroy = %[4]t }
 }`, permission, len(users), strings.Join(users, `", "`), createsFirst)
-	}
-	return hcl
 }
 
 func wantACLsOf(t *testing.T, c *client.Client, want ...string) {
@@ -57,7 +58,8 @@ func TestDeclaredACLSurvivesReplacements(t *testing.T) {
 			w, s := startEnforcing(t)
 			t.Setenv("MALACHI_KEY", s.AdminKey())
 			c := s.Client(t)
-			w.apply(aclsOf(createsFirst, "a", "b", "c"))
+			w.apply(countACLs(allowPermission, createsFirst, "a", "b", "c") +
+				countACLs(denyPermission, createsFirst, "b", "c"))
 			w.configure(aclsOf(createsFirst, "b", "c"))
 			w.terraform(0, "apply", "-auto-approve")
 			wantACLsOf(t, c, "b", "c")
@@ -67,6 +69,20 @@ func TestDeclaredACLSurvivesReplacements(t *testing.T) {
 			wantACLsOf(t, c)
 		})
 	}
+}
+
+func TestPlanRefusesToMoveADenyACL(t *testing.T) {
+	w, s := startEnforcing(t)
+	t.Setenv("MALACHI_KEY", s.AdminKey())
+	w.apply(countACLs(denyPermission, true, "a", "b"))
+	shifted := countACLs(denyPermission, true, "b")
+	renamed := strings.Replace(countACLs(denyPermission, true, "a", "b"), `_acl" "DENY"`, `_acl" "cards"`, 1)
+	for _, hcl := range []string{shifted, renamed} {
+		w.configure(hcl)
+		w.wants(w.plan(failed), `delete a DENY ACL and create it again: READ on the topic "cards" for User:b`)
+	}
+	w.configure(renamed + "\nmoved {\n  from = malachi_acl.DENY\n  to = malachi_acl.cards\n}")
+	w.terraform(0, "apply", "-auto-approve")
 }
 
 func TestPlanRefusesToDeleteTheACLOfADuplicate(t *testing.T) {
@@ -125,7 +141,7 @@ func TestACLSurvivesADeletionThatItsCreationOvertakes(t *testing.T) {
 	}
 }
 
-func TestPlanWarnsOfADenyThatMatchesNoTopic(t *testing.T) {
+func TestPlanRefusesADenyThatMatchesNothing(t *testing.T) {
 	w, s := startEnforcing(t)
 	t.Setenv("MALACHI_KEY", s.AdminKey())
 	deny := func(resourceType, patternType, name string) string {
@@ -139,8 +155,10 @@ resource "malachi_acl" "%s_%s" {
   resource_name = %[3]q
 }`, resourceType, patternType, name)
 	}
-	effective := deny("TOPIC", literal, "*") + deny("TOPIC", prefixed, "c.") + deny("GROUP", literal, "c.*")
+	effective := deny("TOPIC", literal, "*") + deny("TOPIC", prefixed, "c.") + deny("GROUP", literal, "a b")
 	w.wantNoWarning(w.apply(effective))
-	w.configure(deny("TOPIC", literal, "c.*") + deny("TOPIC", prefixed, "*"))
-	w.wants(w.plan(changes), `the DENY ACL for "c.*" denies nothing`, `the DENY ACL for "*" denies nothing`)
+	w.configure(deny("TOPIC", literal, "c.*") + deny("TOPIC", prefixed, "*") + deny("GROUP", literal, "g*"))
+	w.wants(w.plan(failed), `"c.*" would deny nothing`, `"*" would deny nothing`, `"g*" would deny nothing`, prefixed)
+	w.configure(strings.Replace(deny("TOPIC", literal, "a b"), "User:a", "User:a*", 1))
+	w.wants(w.plan(failed), `"a b" would deny nothing`, `"User:a*" would deny nothing`)
 }
