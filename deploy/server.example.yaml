@@ -256,8 +256,8 @@ transaction_max_bytes: 2GiB
 # allowed_origins: ["https://app.example.net"]
 
 # Host names that `api` and `ops` accept in addition to localhost and `advertise`, such as that of a
-# proxy. This prevents DNS rebinding. Listeners that are not on loopback also accept IP addresses,
-# and accept any name if this is unset.
+# proxy. This prevents DNS rebinding. Listeners that are not on loopback also accept IP addresses.
+# If this is unset, they check only browsers' requests, and only without TLS and access control.
 # allowed_hosts: [logs.example.net]
 
 # Do not serve the web console on `api`.

@@ -75,11 +75,12 @@ func (b *Broker) wireAccess() {
 			"set admin_keys to the output of `malachi key new admin.key`, restart, and see `malachi access set --help`",
 			"api", b.cfg.API)
 	}
-	if b.net.source == nil && b.cp.CachedState().Access.Mode() != access.Enforce &&
-		rpc.HostsOf(b.cfg.API, b.cfg.Advertise, b.cfg.AllowedHosts) == nil {
-		b.log.Warn("the API accepts any Host header, so a web page can reach it through a visitor's browser " +
-			"(DNS rebinding): set allowed_hosts, configure TLS, or enforce access control")
-	}
+}
+
+// listHosts returns the Host header values that a listener accepts.
+func (b *Broker) listHosts(listen string) rpc.Hosts {
+	isExposed := func() bool { return b.net.source == nil && b.gate.Mode() != access.Enforce }
+	return rpc.HostsOf(listen, b.cfg.Advertise, b.cfg.AllowedHosts, isExposed)
 }
 
 func (b *Broker) newUsers() *users.Service {

@@ -75,7 +75,7 @@ func (b *Broker) startFrontend() {
 		Health:    f.health,
 		Pages:     f.pages,
 		Origins:   b.cfg.AllowedOrigins,
-		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
+		Hosts:     b.listHosts(b.cfg.API),
 		Refuse: func() error {
 			if b.backgroundCtx.Err() != nil {
 				return &rpc.Error{Reason: v1.Reason_SHUTTING_DOWN, Text: "the broker has stopped", Retry: time.Second}
@@ -106,7 +106,7 @@ func (b *Broker) startFrontend() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.HostAllowlist(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
+		Handler:     b.listHosts(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   connlimit.TrackHTTP,
@@ -172,7 +172,7 @@ func (b *Broker) serveAPI(api rpc.Services) {
 		Pages:     b.frontend.pages,
 		Closing:   b.closing,
 		Origins:   b.cfg.AllowedOrigins,
-		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
+		Hosts:     b.listHosts(b.cfg.API),
 	})
 	refusing := *b.frontend.handler.Load() // it answers each protocol in the form that its clients retry
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -63,6 +63,50 @@ func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
 	}
 }
 
+func TestOpenListenerRefusesABrowserThatUsesAnUnknownName(t *testing.T) {
+	t.Parallel()
+	cfg := config(t.TempDir())
+	cfg.API, cfg.Advertise, cfg.Insecure = "0.0.0.0:0", "127.0.0.1", true
+	client, stop := serve(t, cfg)
+	defer stop()
+	for origin, want := range map[string]int{"": http.StatusOK, "http://any.example": http.StatusForbidden} {
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost,
+			apiURL(t, client)+"/malachi.v1.AdminService/ListTopics", strings.NewReader("{}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		req.Host, req.Header = "any.example", http.Header{"Content-Type": {"application/json"}, "Origin": {origin}}
+		res, err := http.DefaultClient.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		res.Body.Close()
+		if res.StatusCode != want {
+			t.Errorf("origin %q: got %s, want %d", origin, res.Status, want)
+		}
+	}
+}
+
+// Clients would otherwise take the 404 for a proxy's, and retry.
+func TestEveryResponseNamesTheClusterOnce(t *testing.T) {
+	t.Parallel()
+	client, stop := serve(t, config(t.TempDir()))
+	defer stop()
+	for call, want := range map[string]int{
+		"AdminService/ListTopics": http.StatusOK, "LaterService/Call": http.StatusNotFound,
+	} {
+		url := apiURL(t, client) + "/malachi.v1." + call
+		res, err := http.Post(url, "application/json", strings.NewReader("{}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		res.Body.Close()
+		if res.StatusCode != want || len(res.Header.Values("Malachi-Cluster")) != 1 {
+			t.Errorf("%s: got %s with %v, want %d with one Malachi-Cluster", call, res.Status, res.Header, want)
+		}
+	}
+}
+
 func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())

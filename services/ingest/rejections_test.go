@@ -371,7 +371,7 @@ func TestRefusalsBeforeAdmissionAreCountedAndLogged(t *testing.T) {
 			reporter := ingest.NewReporter(slog.New(slog.NewTextHandler(&log, nil)), metrics)
 			h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() {}}, reporter), rpc.Deps{
 				Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(),
-				Hosts: rpc.Hosts{"example.com"}, // the default of httptest
+				Hosts: rpc.HostsOf("localhost:0", "example.com", nil, nil), // the default of httptest
 			})
 			body := "a line"
 			if c.url == exportPath {

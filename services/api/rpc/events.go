@@ -54,7 +54,7 @@ func (s *server) handleEvents(route EventRoute) http.Handler {
 		}
 		query.Del("token")
 		out := &EventWriter{w: w, lastID: r.Header.Get(LastEventIDHeader), isHead: r.Method == http.MethodHead}
-		err := s.serve(r.Context(), call, w.Header(), func(ctx context.Context, ticket *admission.Ticket) error {
+		err := s.serve(r.Context(), call, func(ctx context.Context, ticket *admission.Ticket) error {
 			if queryErr != nil { // its text quotes the URL
 				return Fail(v1.Reason_INVALID_ARGUMENT, nil, "the query is malformed: percent-encode each value")
 			}

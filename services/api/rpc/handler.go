@@ -109,6 +109,10 @@ func Handler(s Services, d Deps) http.Handler {
 	handler := assignRequestID(watchRefusals(s, d.Origins,
 		d.Hosts.Restrict(
 			stall.GuardStreams(guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				// Also in the 404 for an unknown call, which clients would otherwise take for a proxy's.
+				if d.Cluster != "" {
+					w.Header().Set(codec.ClusterHeader, d.Cluster)
+				}
 				bodyOf(r.Context()).certificates = takeCertificates(w, r)
 				if r.Method == http.MethodPost { // spares the data path a second lookup
 					api.ServeHTTP(w, r)

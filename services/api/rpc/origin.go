@@ -106,38 +106,59 @@ func (o Origins) isCrossSite(r *http.Request) bool {
 		(r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/"))
 }
 
-// Hosts lists the allowed Host headers in addition to loopback. Nil allows any.
-type Hosts []string
+// Hosts protects a listener against DNS rebinding. The zero value allows any Host header.
+type Hosts struct {
+	names   []string // in addition to loopback
+	applies func(*http.Request) bool
+}
 
-// HostsOf returns a listener's allowed hosts, which protect against DNS rebinding. Any host is
-// allowed unless the listener is on loopback or names are configured.
-func HostsOf(listen, advertised string, allowed []string) Hosts {
-	names := append(Hosts{advertised}, allowed...)
+// HostsOf returns a listener's allowed hosts. They apply to every request if the listener is on
+// loopback or names are configured. Otherwise programs may use any name, and so may browsers unless
+// isExposed, which reports that neither TLS nor access control keeps a foreign page out.
+func HostsOf(listen, advertised string, allowed []string, isExposed func() bool) Hosts {
+	h := Hosts{append([]string{advertised}, allowed...), func(*http.Request) bool { return true }}
 	if host, _, err := net.SplitHostPort(listen); err == nil && isLoopbackHost(host) {
-		return names
+		return h
 	}
+	h.names = append(h.names, anyAddress)
 	if len(allowed) == 0 {
-		return nil
+		h.applies = func(r *http.Request) bool { return mayBeRebound(r) && isExposed() }
 	}
-	return append(names, anyAddress)
+	return h
+}
+
+// mayBeRebound reports whether a request may be one that a page without TLS has sent to its own
+// host. A page can change some headers, but can neither remove nor forge those that decide here.
+func mayBeRebound(r *http.Request) bool {
+	if r.Header.Get("Sec-Fetch-Mode") != "" { // from Node.js, or from a browser that has used TLS to a proxy
+		return false
+	}
+	if origin := r.Header.Get("Origin"); origin != "" {
+		_, host, _ := strings.Cut(origin, "://") // a page can make its origin "null"
+		return host == "" || normalizeHost(host) == normalizeHost(r.Host)
+	}
+	// Browsers omit Origin only in these methods.
+	isPlain := r.Method == http.MethodGet || r.Method == http.MethodHead
+	_, hasLanguage := r.Header["Accept-Language"]
+	return isPlain && (hasLanguage || strings.HasPrefix(r.UserAgent(), "Mozilla/"))
 }
 
 // anyAddress in Hosts admits IP addresses. Probes use them, and DNS cannot rebind them.
 const anyAddress = "<ip>"
 
 func (h Hosts) allow(host string) bool {
-	return host == "" || isLoopbackHost(host) || slices.ContainsFunc(h, func(own string) bool {
+	return host == "" || isLoopbackHost(host) || slices.ContainsFunc(h.names, func(own string) bool {
 		return normalizeHost(own) == host || (own == anyAddress && net.ParseIP(host) != nil)
 	})
 }
 
 // Restrict refuses requests that are for another host.
 func (h Hosts) Restrict(next http.Handler) http.Handler {
-	if h == nil {
+	if h.applies == nil {
 		return next
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if host := normalizeHost(r.Host); !h.allow(host) {
+		if host := normalizeHost(r.Host); h.applies(r) && !h.allow(host) {
 			reportDenial(r.Context(), "allowed_hosts does not include %.100q", host)
 			http.Error(w,
 				fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, "+

@@ -111,3 +111,38 @@ func TestPeerPortRejectsBrowsers(t *testing.T) {
 		}
 	}
 }
+
+func TestUnconfiguredListenerRefusesOnlyReboundPages(t *testing.T) {
+	const name, chrome = "rebound.example:4040", "Mozilla/5.0 Chrome"
+	type headers = map[string]string
+	for who, c := range map[string]struct {
+		method, host string
+		headers      headers
+		isRefused    bool
+	}{
+		"page's POST":          {"POST", name, headers{"Origin": "http://" + name}, true},
+		"page without referer": {"POST", name, headers{"Origin": "null"}, true},
+		"page's GET":           {"GET", name, headers{"User-Agent": chrome}, true},
+		"page in disguise":     {"GET", name, headers{"User-Agent": "curl", "Accept-Language": ""}, true},
+		"port forwarding":      {"GET", "localhost:8080", headers{"User-Agent": chrome}, false},
+		"address":              {"GET", "192.0.2.1:4040", headers{"User-Agent": chrome}, false},
+		"advertised name":      {"GET", "broker1:4040", headers{"User-Agent": chrome}, false},
+		"proxy with TLS":       {"GET", name, headers{"User-Agent": chrome, "Sec-Fetch-Mode": "navigate"}, false},
+		"another origin":       {"POST", name, headers{"Origin": "http://localhost:3000"}, false},
+		"Prometheus":           {"GET", name, headers{"User-Agent": "Prometheus/3"}, false},
+		"Node.js":              {"GET", name, headers{"Accept-Language": "*", "Sec-Fetch-Mode": "cors"}, false},
+		"PowerShell":           {"POST", name, headers{"User-Agent": "Mozilla/5.0 PowerShell"}, false},
+	} {
+		for _, isExposed := range []bool{true, false} {
+			req, res := httptest.NewRequest(c.method, "http://"+c.host, nil), httptest.NewRecorder()
+			for key, value := range c.headers {
+				req.Header.Set(key, value)
+			}
+			hosts := HostsOf("0.0.0.0:4040", "broker1", nil, func() bool { return isExposed })
+			hosts.Restrict(http.NotFoundHandler()).ServeHTTP(res, req)
+			if got, want := res.Code == http.StatusForbidden, c.isRefused && isExposed; got != want {
+				t.Errorf("%s, exposed %t: got refused = %t, want %t", who, isExposed, got, want)
+			}
+		}
+	}
+}

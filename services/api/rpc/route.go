@@ -88,7 +88,7 @@ func (s *server) handleRoute(route Route) http.Handler {
 		if r.ContentLength >= largeBodyBytes && contentEncoding(r) == "" { // otherwise the size is known only later
 			call.Workspace = route.Workspace + 1 // see readAll
 		}
-		err := s.serve(r.Context(), call, w.Header(), func(ctx context.Context, ticket *admission.Ticket) error {
+		err := s.serve(r.Context(), call, func(ctx context.Context, ticket *admission.Ticket) error {
 			if err := ticket.Received(ctx, r); err != nil {
 				return err
 			}

@@ -111,7 +111,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		if call.Stream {
 			markAsStream(info.ResponseHeader().Set)
 		}
-		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, ticket *admission.Ticket) error {
+		err := s.serve(ctx, call, func(ctx context.Context, ticket *admission.Ticket) error {
 			s.advertiseServers(info, ticket)
 			return next(ctx, spec, &admittedStream{stream, ctx, info, ticket, call.Limit})
 		})
@@ -143,8 +143,7 @@ func markAsStream(setHeader func(name, value string)) {
 // serve runs an RPC or a Route: it admits the call, recovers from panics, and logs and counts the
 // outcome.
 func (s *server) serve(
-	ctx context.Context, call admission.Call, response headerSetter,
-	handle func(context.Context, *admission.Ticket) error,
+	ctx context.Context, call admission.Call, handle func(context.Context, *admission.Ticket) error,
 ) (err error) {
 	began, b := time.Now(), bodyOf(ctx)
 	defer func() {
@@ -168,7 +167,7 @@ func (s *server) serve(
 		}
 		s.report(ctx, call.Route, err, time.Since(began))
 	}()
-	if err := s.exchangeCluster(call, response); err != nil {
+	if err := s.checkCluster(call); err != nil {
 		return err
 	}
 	if s.Refuse != nil {
@@ -205,15 +204,11 @@ func (s *server) report(ctx context.Context, route string, err error, took time.
 	}
 }
 
-type headerSetter interface{ Set(key, value string) }
-
-// exchangeCluster names the cluster in the response, and refuses a call that is meant for another
-// cluster (INV-P11).
-func (d Deps) exchangeCluster(call admission.Call, response headerSetter) error {
+// checkCluster refuses a call that is meant for another cluster (INV-P11).
+func (d Deps) checkCluster(call admission.Call) error {
 	if d.Cluster == "" {
 		return nil
 	}
-	response.Set(codec.ClusterHeader, d.Cluster)
 	if want := call.Header.Get(codec.ClusterHeader); want != "" && want != d.Cluster {
 		return Fail(v1.Reason_WRONG_CLUSTER, nil, "this broker belongs to cluster %s, not to %.40q: check its address",
 			d.Cluster, want)

@@ -240,11 +240,6 @@ func (c Config) BucketAllowlist() admin.Buckets {
 	return append(slices.Clone(c.AllowedBuckets), c.Bucket)
 }
 
-// HostAllowlist returns the Host header values that a listener accepts.
-func (c Config) HostAllowlist(listen string) rpc.Hosts {
-	return rpc.HostsOf(listen, c.Advertise, c.AllowedHosts)
-}
-
 // Validate reports all errors together, each wrapping storage.ErrInvalid.
 func (c Config) Validate() error {
 	c = c.WithDefaults()
