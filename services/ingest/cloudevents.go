@@ -4,6 +4,8 @@ package ingest
 // the body. It is stored as the Kafka binding of CloudEvents defines, so their SDKs can read it.
 
 import (
+	"cmp"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
@@ -48,7 +50,7 @@ func (s *service) serveCloudEvent(
 		record, err := opts.makeRecord(body, limit)
 		if err == nil {
 			record.Headers = listAttributes(r.Header)
-			err = limit.check(&record)
+			err = cmp.Or(checkAttributes(record.Headers), limit.check(&record))
 		}
 		if err == nil {
 			err = emit(record)
@@ -89,6 +91,18 @@ func listAttributes(h http.Header) (out []batch.RecordHeader) {
 		out = append(out, batch.RecordHeader{Key: []byte("content-type"), Value: []byte(dataType)})
 	}
 	return out
+}
+
+// checkAttributes refuses what the SDKs of CloudEvents could not read. HTTP libraries send text in
+// Latin-1 or another charset, and nothing says which.
+func checkAttributes(attributes []batch.RecordHeader) error {
+	for _, a := range attributes {
+		if !utf8.Valid(a.Value) {
+			return fmt.Errorf("the attribute %.100s is not UTF-8: send it percent-encoded, as in M%%C3%%BCller: %w",
+				strings.TrimPrefix(string(a.Key), kafkaAttributePrefix), storage.ErrInvalid)
+		}
+	}
+	return nil
 }
 
 // decodeAttribute removes the quotes and the percent-encoding of the HTTP binding. Many senders

@@ -62,6 +62,13 @@ func TestCloudEventIsOneRecordWithItsAttributes(t *testing.T) {
 	}
 }
 
+func TestCloudEventInLatin1IsRefused(t *testing.T) {
+	res := post(t, newTopic(t).url, jsonType, "{}", "ce-specversion", "1.0", "ce-subject", "M\xfcller")
+	if res.status != http.StatusBadRequest || !strings.Contains(res.body, "the attribute subject is not UTF-8") {
+		t.Errorf("got %+v, want status 400 for the attribute", res)
+	}
+}
+
 func TestCloudEventCanBeSkipped(t *testing.T) {
 	res := post(t, newTopic(t).url+"?key_field=id&on_error=skip", jsonType, "{}", "ce-specversion", "1.0")
 	if res.status != http.StatusOK || !strings.Contains(res.body, `"stored":0,"skipped":1`) {

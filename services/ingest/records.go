@@ -175,9 +175,9 @@ func (r *rejections) skipLine(line func() int, err error) error {
 }
 
 // chooseFormat returns how to split text, given the format that the sender declared. The warning
-// says why lines of text may be fragments of JSON. That is no error, because a shipper's batch may
-// start with anything. A JSON document with a syntax error is an error even if lines are skipped,
-// because its records cannot be separated or counted.
+// says why lines of text may be fragments of JSON. That is an error unless lines are skipped, as
+// by a shipper, whose batch may start with anything. A JSON document with a syntax error is an
+// error even then, because its records cannot be separated or counted.
 func (k options) chooseFormat(declared format, text []byte) (_ format, warning, err error) {
 	form := declared
 	if form == unspecified && k.needsJSON() {
@@ -188,7 +188,11 @@ func (k options) chooseFormat(declared format, text []byte) (_ format, warning, 
 	discard := func([]byte) error { return nil }
 	switch {
 	case form == textLines:
-		return form, textinput.CheckNotDocument(text), nil
+		if warning = textinput.CheckNotDocument(text); warning != nil && !k.skip {
+			return form, nil, invalid("the body is declared as lines of text, but %s, or send it with "+
+				"Content-Type: application/json", storage.Text(warning))
+		}
+		return form, warning, nil
 	case form == jsonLines && k.skip && textinput.CheckNotDocument(text) != nil:
 		return form, nil, splitLines(text, true, discard, stopAtLine)
 	case form == jsonLines || !k.skip:

@@ -195,6 +195,7 @@ func TestPermanentErrorsStoreNothing(t *testing.T) {
 		{curlType, "?time_field=at", "text", "", 400, "line 1: invalid JSON"},
 		{curlType, "?time_field=at", "{\"at\":1769860800}\n{}", "", 400, "line 2: it has no field at for the time"},
 		{curlType, "?time_field=at", `{"at":"noon"}`, "", 400, "INVALID_RECORD"},
+		{"text/plain", "", "{\n  \"a\": 1\n}\n", "", 400, "send it with Content-Type: application/json"},
 		{"multipart/form-data; boundary=x", "", "a", "", 400, "want text/plain"},
 		{curlType, "", "a", "br", 400, "want zstd, deflate, gzip or none"},
 		{curlType, "", "a", "zstd", 400, "not valid zstd"},
