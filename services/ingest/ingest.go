@@ -173,7 +173,10 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 		return 0, err
 	}
 	if total == 0 { // a test request should still reveal a wrong topic
-		return 0, s.appender.CheckTopic(ctx, topic)
+		if err := s.appender.CheckTopic(ctx, topic); err != nil {
+			return 0, wrapProduceError(err, false)
+		}
+		return 0, nil
 	}
 	id := s.borrowIdentity()
 	defer s.returnIdentity(id)

@@ -11,12 +11,14 @@ import (
 
 // permanentStatus has the statuses of errors that a retry does not fix.
 var permanentStatus = map[connect.Code]int{
-	connect.CodeInvalidArgument:   http.StatusBadRequest,
-	connect.CodeOutOfRange:        http.StatusBadRequest,
-	connect.CodeUnauthenticated:   http.StatusUnauthorized,
-	connect.CodePermissionDenied:  http.StatusForbidden,
-	connect.CodeNotFound:          http.StatusNotFound,
-	connect.CodeResourceExhausted: http.StatusRequestEntityTooLarge,
+	connect.CodeInvalidArgument:    http.StatusBadRequest,
+	connect.CodeOutOfRange:         http.StatusBadRequest,
+	connect.CodeUnauthenticated:    http.StatusUnauthorized,
+	connect.CodePermissionDenied:   http.StatusForbidden,
+	connect.CodeNotFound:           http.StatusNotFound,
+	connect.CodeAlreadyExists:      http.StatusConflict,
+	connect.CodeFailedPrecondition: http.StatusConflict,
+	connect.CodeResourceExhausted:  http.StatusRequestEntityTooLarge,
 }
 
 // ChooseHTTPStatus returns the status of an error on a plain HTTP route, and sets Retry-After if it

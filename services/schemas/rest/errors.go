@@ -100,7 +100,7 @@ func chooseCode(header http.Header, err error) int {
 		return http.StatusConflict
 	case errors.Is(err, registry.ErrReferenced):
 		return codeReferenced
-	case errors.Is(err, storage.ErrConflict):
+	case errors.Is(err, storage.ErrConflict), status == http.StatusConflict: // 409 would mean incompatible
 		return codeNotPermitted
 	case errors.Is(err, storage.ErrInvalid):
 		return codeInvalidSchema
