@@ -11,6 +11,8 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
+
+	"github.com/malachilog/malachi/internal/codec"
 )
 
 // maxErrorBodyBytes bounds what is read of an error response.
@@ -18,6 +20,10 @@ const maxErrorBodyBytes = 1 << 20
 
 var errProxyLimit = errors.New("a proxy refused the request as too large (HTTP status 413): " +
 	"raise its limit, such as client_max_body_size in nginx, or send less at once")
+
+// optionalCalls matches the calls of probes and of CheckLevel. The client works without them, so a
+// proxy need not route them.
+var optionalCalls = regexp.MustCompile(`/(WhoAmI|GetClusterStatus)$`)
 
 // proxyErrors gives the errors of proxies the codes that decide a retry. Connect would report most
 // of them as unknown.
@@ -31,7 +37,10 @@ func (p proxyErrors) Do(req *http.Request) (*http.Response, error) {
 	}
 	isTooLarge := res.StatusCode == http.StatusRequestEntityTooLarge
 	isOutage := res.StatusCode == http.StatusRequestTimeout || res.StatusCode >= http.StatusInternalServerError
-	if !isTooLarge && !isOutage {
+	// A proxy without a backend responds with 404 too, as while its brokers restart.
+	isUnrouted := res.StatusCode == http.StatusNotFound && res.Header.Get(codec.ClusterHeader) == "" &&
+		!optionalCalls.MatchString(req.URL.Path)
+	if !isTooLarge && !isOutage && !isUnrouted {
 		return res, nil
 	}
 	body, _ := io.ReadAll(io.LimitReader(res.Body, maxErrorBodyBytes)) // an incomplete body has no code

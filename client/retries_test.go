@@ -61,6 +61,18 @@ func TestErrorsFollowTheSharedRetryTable(t *testing.T) {
 	}
 }
 
+func TestPageOfAProxyIsNoRejection(t *testing.T) {
+	for status, isTemporary := range map[int]bool{http.StatusUnauthorized: false, http.StatusNotFound: true} {
+		got := AsError("call", callWithResponse(t, &rawResponse{status, "text/plain", "no"}, func(c *Client) error {
+			_, err := c.Admin().CreateTopic(t.Context(), &malachiv1.CreateTopicRequest{})
+			return err
+		}))
+		if got.Temporary() != isTemporary || !got.OutcomeUnknown {
+			t.Errorf("status %d: got %#v, want an unknown outcome, and a temporary error: %t", status, got, isTemporary)
+		}
+	}
+}
+
 func TestTruncatedBundleResponseIsRetried(t *testing.T) {
 	for _, body := range []string{"", "\x00\x00", "\x00\x00\x00\x00\x09ab", "\x00\x00\x00\x00\x00"} {
 		response := &rawResponse{http.StatusOK, "application/connect+proto", body}

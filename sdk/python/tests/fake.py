@@ -81,15 +81,15 @@ class _Request(BaseHTTPRequestHandler):
                 details = [{"type": "malachi.v1.ErrorDetail", "value": value}] if detail else []
                 self.respond(500, "application/json", json.dumps({"code": code, "details": details}).encode())
             case RawResponse(status, kind, text):
-                self.respond(status, kind, text.encode())
+                self.respond(status, kind, text.encode(), is_from_proxy=True)
             case Message() as message:
                 self.respond(200, "application/proto", message.to_binary())
 
-    def respond(self, status: int, kind: str, body: bytes) -> None:
+    def respond(self, status: int, kind: str, body: bytes, *, is_from_proxy: bool = False) -> None:
         self.send_response(status)
         self.send_header("content-type", kind)
         self.send_header("content-length", str(len(body)))
-        if self.server.cluster:
+        if self.server.cluster and not is_from_proxy:
             self.send_header("malachi-cluster", self.server.cluster)
         if local := self.server.zone_servers.get(self.headers["malachi-zone"] or ""):
             self.send_header("malachi-zone-server", local)

@@ -38,6 +38,14 @@ def test_after_a_lost_response_a_read_is_retried_and_a_write_is_not(serve: Serve
     assert [call.method for call in broker.calls] == ["ListTopics", "WhoAmI", "ListTopics", "CreateTopic"]
 
 
+@pytest.mark.parametrize(("status", "temporary"), [(401, False), (404, True)])
+def test_a_proxys_page_is_no_rejection(serve: Serve, status: int, *, temporary: bool) -> None:
+    broker = serve(lambda _: RawResponse(status, "text/plain", "from a proxy"))
+    with Client(broker.url, retry_timeout=0.001) as client, pytest.raises(MalachiError) as raised:
+        client.admin.create_topic(CreateTopicRequest())
+    assert (raised.value.temporary, raised.value.outcome_unknown) == (temporary, True)
+
+
 def test_a_refused_connection_has_a_known_outcome() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # reserved, but not listening

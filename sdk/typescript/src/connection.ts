@@ -6,7 +6,15 @@ import { type Broker, Brokers, type Servers } from "./brokers.js";
 import type { Compressor } from "./compressor.js";
 import { type Credential, CredentialCache } from "./credential.js";
 import { explainTimeout } from "./crowding.js";
-import { canceled, checkProxyResponse, checkRange, fromTransport, invalid, MalachiError } from "./errors.js";
+import {
+  canceled,
+  checkProxyResponse,
+  checkRange,
+  clusterHeader,
+  fromTransport,
+  invalid,
+  MalachiError,
+} from "./errors.js";
 import { AccessService } from "./gen/malachi/v1/access_pb.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { GetCursorResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
@@ -15,7 +23,6 @@ import type { Logger } from "./log.js";
 import type { Tracer } from "./tracer.js";
 import { type Abortable, abortable, backoffMs, follow, sleep, throwIfAborted } from "./wait.js";
 
-const clusterHeader = "Malachi-Cluster";
 const zoneHeader = "Malachi-Zone";
 const discoverHeader = "Malachi-Discover";
 const serversHeader = "Malachi-Servers";
@@ -117,7 +124,7 @@ export class Connection {
     if (!["connect", "grpc-web"].includes(protocol)) throw invalid(`protocol is ${protocol}: use connect or grpc-web`);
     this.#connect = (baseUrl, compressor) => {
       const send: typeof fetch = async (url, init) =>
-        checkProxyResponse(await (customFetch ?? fetch)(url, init), baseUrl);
+        checkProxyResponse(await (customFetch ?? fetch)(url, init), baseUrl, url as string);
       const settings = { baseUrl, useBinaryFormat: true, fetch: send };
       if (protocol !== "connect") return createGrpcWebTransport(settings);
       if (compressor) settings.fetch = async (url, init) => send(url, await compressor.compress(init ?? {}));

@@ -104,15 +104,23 @@ export function canceled(signal: AbortSignal, outcomeUnknown = false): MalachiEr
   return new MalachiError(Code.Canceled, "the operation was aborted", { cause: signal.reason, outcomeUnknown });
 }
 
+/** Every response of a running broker has this header. */
+export const clusterHeader = "Malachi-Cluster";
+/** The client works without these calls, so a proxy need not route them. */
+const optionalCalls = /\/(WhoAmI|GetRoutes)$/;
+
 /** Throws the error of a proxy's response. Connect would report most of them as unknown. */
-export async function checkProxyResponse(response: Response, server: string): Promise<Response> {
+export async function checkProxyResponse(response: Response, server: string, url: string): Promise<Response> {
   const { status } = response;
-  if (status !== 408 && status !== 413 && status < 500) return response;
+  // A proxy without a backend responds with 404, as while its brokers restart.
+  const isUnrouted = status === 404 && !response.headers.has(clusterHeader) && !optionalCalls.test(url);
+  if (![401, 408, 413].includes(status) && status < 500 && !isUnrouted) return response;
   const copy = response.clone();
   const body = (await copy.json().catch(() => null)) as { code?: string } | null;
   if (codeFromString(body?.code ?? "")) return response; // from a broker
   if (status !== 413) {
-    throw new MalachiError(Code.Unavailable, `${server}: HTTP status ${status}`, { outcomeUnknown: true });
+    const code = status === 401 ? Code.Unauthenticated : Code.Unavailable;
+    throw new MalachiError(code, `${server}: HTTP status ${status}`, { outcomeUnknown: true });
   }
   const advice = "raise its limit, such as client_max_body_size in nginx, or send less at once";
   const message = `${server}: a proxy refused the request as too large (HTTP status 413): ${advice}`;

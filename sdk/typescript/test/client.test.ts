@@ -34,6 +34,18 @@ test("errors follow the shared retry table", async () => {
   }
 });
 
+test("a proxy's 401 or 404 is no rejection, unlike a broker's 404", async () => {
+  for (const [status, headers, temporary, outcomeUnknown] of [
+    [401, {}, false, true],
+    [404, {}, true, true],
+    [404, { "Malachi-Cluster": "ours" }, false, false],
+  ] as const) {
+    const fetch = fakeFetch(() => new Response("no", { status, headers }));
+    const admin = new Client({ servers, fetch, retryTimeoutMs: 1 }).service(AdminService);
+    await assert.rejects(admin.createTopic({}), { temporary, outcomeUnknown }, String(status));
+  }
+});
+
 test("after a lost response, a read is retried and a write is not", async () => {
   let lost = false;
   const fetch = fakeFetch(({ method }) => {

@@ -122,7 +122,7 @@ class Connection:
         for failures in itertools.count(1):
             raise_if_canceled(cancel)
             try:
-                response = _decode(info, await self._attempt(send, timeout, cancel, affinity))
+                response = _decode(info, await self._attempt(info, send, timeout, cancel, affinity))
                 break
             except MalachiError as error:
                 if on_unknown and error.outcome_unknown:
@@ -212,6 +212,7 @@ class Connection:
 
     async def _attempt(
         self,
+        info: MethodInfo[Any, Any],
         send: Callable[[Broker, Mapping[str, str]], Awaitable[HTTPResponse]],
         timeout: float,
         cancel: Cancel | None,
@@ -227,7 +228,7 @@ class Connection:
             if not broker.checked:
                 await self._probe(broker, min(timeout, self.request_timeout / 2), cancel)
             response = await send(broker, self._build_headers(token))
-            if failure := _error_of(response, broker):
+            if failure := _error_of(info, response, broker):
                 raise failure
         except MalachiError as error:
             if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
@@ -237,7 +238,7 @@ class Connection:
                 expired = error.reason == Reason.TOKEN_EXPIRED
                 # A key can be rotated and revoked while a long poll waits.
                 if may_renew and (expired or await self._credential.differs_from(token, cancel)):
-                    return await self._attempt(send, timeout, cancel, affinity, may_renew=False)
+                    return await self._attempt(info, send, timeout, cancel, affinity, may_renew=False)
             raise
         self._cluster = self._cluster or response.headers.get(_CLUSTER_HEADER)
         if self._needs_discovery and (servers := response.headers.get(_SERVERS_HEADER)):
@@ -270,7 +271,8 @@ class Connection:
         """
         try:
             response = await self._send(broker, _WHO_AM_I, b"", {}, timeout, cancel)
-            if (failure := _error_of(response, broker)) and failure.temporary:  # a refusal names the cluster too
+            # A refusal names the cluster too.
+            if (failure := _error_of(_WHO_AM_I, response, broker)) and failure.temporary:
                 raise failure
         except MalachiError as error:
             error.outcome_unknown = False
@@ -317,9 +319,11 @@ def _decode[Response](info: MethodInfo[Any, Response], body: bytes) -> Response:
         raise MalachiError(Code.UNAVAILABLE, f"the response is not valid: {error}", outcome_unknown=True) from error
 
 
-def _error_of(response: HTTPResponse, broker: Broker) -> MalachiError | None:
+def _error_of(info: MethodInfo[Any, Any], response: HTTPResponse, broker: Broker) -> MalachiError | None:
     if response.status != 200:
-        return from_response(response.status, response.body, broker.url)
+        # The client works without these two calls, so a proxy need not route them.
+        is_404_final = _CLUSTER_HEADER in response.headers or info.name in (_WHO_AM_I.name, GET_ROUTES.name)
+        return from_response(response.status, response.body, broker.url, is_404_final=is_404_final)
     if not (kind := response.headers.get("content-type", "")).startswith(_CONTENT_TYPE):
         message = f"{broker.url} responded with the content type {kind!r}: check that it is a broker"
         return MalachiError(Code.UNKNOWN, message, outcome_unknown=True)

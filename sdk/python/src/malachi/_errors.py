@@ -146,13 +146,17 @@ def canceled(*, outcome_unknown: bool = False) -> MalachiError:
     return MalachiError(Code.CANCELED, "the operation was canceled", outcome_unknown=outcome_unknown)
 
 
-def from_response(status: int, body: bytes, server: str) -> MalachiError:
+def from_response(status: int, body: bytes, server: str, *, is_404_final: bool) -> MalachiError:
     """Convert an HTTP response that is not a success."""
     code, message = _CODES_BY_STATUS.get(status, Code.UNKNOWN), responses.get(status, f"HTTP status {status}")
+    if status == 404 and not is_404_final:  # a proxy without a backend, as while its brokers restart
+        code = Code.UNAVAILABLE
+    may_be_forwarded = status == 401  # a broker's has a Connect error
     with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
         error = json.loads(body)
         if name := error.get("code"):
             code = next((code for code in Code if code.value == name), Code.UNAVAILABLE)
+            may_be_forwarded = False
         message = str(error.get("message", message))
         for detail in error.get("details") or ():
             if detail["type"] == "malachi.v1.ErrorDetail":
@@ -161,7 +165,7 @@ def from_response(status: int, body: bytes, server: str) -> MalachiError:
         advice = "raise its limit, such as client_max_body_size in nginx, or send less at once"
         message = f"{server}: a proxy refused the request as too large (HTTP status 413): {advice}"
         return MalachiError(Code.RESOURCE_EXHAUSTED, message, reason=Reason.LIMIT_EXCEEDED)
-    return MalachiError(code, f"{server}: {message}", outcome_unknown=code not in _REJECTION_CODES)
+    return MalachiError(code, f"{server}: {message}", outcome_unknown=may_be_forwarded or code not in _REJECTION_CODES)
 
 
 def from_produce_error(error: ProduceError) -> MalachiError:
