@@ -30,7 +30,7 @@ func TestChartLetsPodsReadOnlyTheirScale(t *testing.T) {
 	}
 	o := renderValues(t, withScaling)
 	rules := []rbac.PolicyRule{{
-		APIGroups: []string{"apps"}, Resources: []string{"statefulsets/scale"}, ResourceNames: []string{o.set.Name},
+		APIGroups: []string{"apps"}, Resources: []string{"statefulsets"}, ResourceNames: []string{o.set.Name},
 		Verbs: []string{"get"},
 	}}
 	subjects := []rbac.Subject{

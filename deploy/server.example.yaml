@@ -122,7 +122,8 @@ bootstrap: true
 # The Kubernetes StatefulSet of this broker's pod, whose name must be the `slot`. The broker then
 # decommissions itself within `stop_wait` if a scale-in removes its pod, and clears its directories
 # if the pod returns afterwards. Pods beyond the number of `founders` only join. The pod's service
-# account must be allowed to get `statefulsets/scale`. The Helm chart sets it for `scaling.enabled`.
+# account must be allowed to get the StatefulSet, whose ordinals must start at 0. The Helm chart
+# sets it for `scaling.enabled`.
 # statefulset: logs
 
 # Downtime after which a broker's Raft votes and sealed replicas move to other brokers, at least 1s.

@@ -20,7 +20,7 @@ import (
 const (
 	// serviceAccountDir is where Kubernetes mounts a pod's credentials.
 	serviceAccountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
-	maxScaleBytes     = 1 << 20
+	maxObjectBytes    = 4 << 20
 )
 
 // statefulSet reads the scale of a StatefulSet in the pod's own namespace.
@@ -41,7 +41,7 @@ func newReplicaReader(name string) func(context.Context) (int, error) {
 
 // readReplicas has the contract of broker.Deps.ReadReplicas.
 func (s statefulSet) readReplicas(ctx context.Context) (int, error) {
-	res, err := s.getScale(ctx)
+	res, err := s.get(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("read the scale of StatefulSet %s: %w", s.name, err)
 	}
@@ -52,23 +52,31 @@ func (s statefulSet) readReplicas(ctx context.Context) (int, error) {
 		return 0, nil
 	case http.StatusUnauthorized, http.StatusForbidden:
 		return 0, fmt.Errorf("read the scale of StatefulSet %s: %s: the pod's service account needs the "+
-			"permission to get statefulsets/scale", s.name, res.Status)
+			"permission to get that StatefulSet", s.name, res.Status)
 	default:
 		return 0, fmt.Errorf("read the scale of StatefulSet %s: %s: %w", s.name, res.Status, storage.ErrUnavailable)
 	}
-	var scale struct {
+	var set struct {
 		Spec struct {
-			Replicas int `json:"replicas"` // omitted if it is 0
+			Replicas int `json:"replicas"`
+			Ordinals struct {
+				Start int `json:"start"`
+			} `json:"ordinals"`
 		} `json:"spec"`
 	}
-	if err := json.NewDecoder(io.LimitReader(res.Body, maxScaleBytes)).Decode(&scale); err != nil {
+	if err := json.NewDecoder(io.LimitReader(res.Body, maxObjectBytes)).Decode(&set); err != nil {
 		return 0, fmt.Errorf("read the scale of StatefulSet %s: %w: %w", s.name, err, storage.ErrUnavailable)
 	}
-	return scale.Spec.Replicas, nil
+	// With another start, the last pods would take every restart for a scale-in.
+	if start := set.Spec.Ordinals.Start; start != 0 {
+		return 0, fmt.Errorf("follow the scale of StatefulSet %s: its ordinals start at %d: "+
+			"remove spec.ordinals.start, or the setting statefulset: %w", s.name, start, storage.ErrInvalid)
+	}
+	return set.Spec.Replicas, nil
 }
 
-// getScale reads the account's files for each request, because Kubernetes rotates them.
-func (s statefulSet) getScale(ctx context.Context) (*http.Response, error) {
+// get reads the account's files for each request, because Kubernetes rotates them.
+func (s statefulSet) get(ctx context.Context) (*http.Response, error) {
 	account := map[string]string{}
 	for _, name := range []string{"namespace", "token", "ca.crt"} {
 		content, err := os.ReadFile(filepath.Join(s.accountDir, name))
@@ -81,7 +89,7 @@ func (s statefulSet) getScale(ctx context.Context) (*http.Response, error) {
 	if !roots.AppendCertsFromPEM([]byte(account["ca.crt"])) {
 		return nil, fmt.Errorf("%s has no certificate", filepath.Join(s.accountDir, "ca.crt"))
 	}
-	target := fmt.Sprintf("https://%s/apis/apps/v1/namespaces/%s/statefulsets/%s/scale",
+	target := fmt.Sprintf("https://%s/apis/apps/v1/namespaces/%s/statefulsets/%s",
 		s.address, url.PathEscape(account["namespace"]), url.PathEscape(s.name))
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, target, nil)
 	if err != nil {

@@ -22,13 +22,14 @@ func TestReplicaCountComesFromTheScaleOfTheStatefulSet(t *testing.T) {
 	}{
 		"five":       {status: http.StatusOK, body: `{"spec":{"replicas":5},"status":{"replicas":6}}`, replicas: 5},
 		"zero":       {status: http.StatusOK, body: `{"spec":{},"status":{"replicas":6}}`},
+		"from one":   {status: http.StatusOK, body: `{"spec":{"replicas":5,"ordinals":{"start":1}}}`, fails: true},
 		"deleted":    {status: http.StatusNotFound},
 		"forbidden":  {status: http.StatusForbidden, fails: true},
 		"overloaded": {status: http.StatusTooManyRequests, fails: true, isRetried: true},
 		"cut off":    {status: http.StatusOK, body: `{"spec":{"repl`, fails: true, isRetried: true},
 	} {
 		api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			const path = "/apis/apps/v1/namespaces/prod/statefulsets/logs/scale"
+			const path = "/apis/apps/v1/namespaces/prod/statefulsets/logs"
 			if key := r.Header.Get("Authorization"); r.URL.Path != path || key != "Bearer dummy" {
 				t.Errorf("%s: got a request for %s with %q, want %s with the token", name, r.URL.Path, key, path)
 			}

@@ -1,5 +1,5 @@
 {{- if include "malachi.scaling" . }}
-# A terminating pod reads the replica count, to tell a scale-in from a restart.
+# A terminating pod reads its StatefulSet, to tell a scale-in from a restart.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -7,7 +7,7 @@ metadata:
   labels: {{- include "malachi.labels" . | nindent 4 }}
 rules:
   - apiGroups: [apps]
-    resources: [statefulsets/scale]
+    resources: [statefulsets]
     resourceNames: [{{ quote .Release.Name }}]
     verbs: [get]
 ---
