@@ -87,6 +87,25 @@ func entries(r *metadata.Range, notBefore storage.Time) func(func(*metadata.Segm
 	}
 }
 
+// findReplaceTimes returns when ranges were split or merged, as far as that is known. An idle range
+// has no segment to seal at that time, but the first segments of its children are opened at once.
+func findReplaceTimes(ranges []*metadata.Range) map[storage.RangeID]storage.Time {
+	replaced := map[storage.RangeID]storage.Time{}
+	for _, r := range ranges {
+		first := r.Open
+		if len(r.Sealed) > 0 {
+			first = r.Sealed[0]
+		}
+		if first == nil || first.ID.Seq != 0 || first.CreateTime == 0 {
+			continue
+		}
+		for _, p := range r.Parents {
+			replaced[p.Range] = min(cmp.Or(replaced[p.Range], forever), first.CreateTime)
+		}
+	}
+	return replaced
+}
+
 // lifetime is when a range existed. Its entries do not start before parentsEnd.
 type lifetime struct {
 	window
@@ -99,11 +118,11 @@ func findLifetimes(
 	created storage.Time, ranges []*metadata.Range,
 ) (lifetimes map[storage.RangeID]lifetime, oldest, newest storage.Time) {
 	lifetimes, oldest, newest = make(map[storage.RangeID]lifetime, len(ranges)), forever, created
-	lastSeal := make(map[storage.RangeID]storage.Time, len(ranges)) // of a range or its ancestors
+	ends := findReplaceTimes(ranges) // raised to the last seal of a range or its ancestors
 	for _, r := range ranges {
 		var life lifetime
 		for _, p := range r.Parents {
-			life.parentsEnd = max(life.parentsEnd, lastSeal[p.Range])
+			life.parentsEnd = max(life.parentsEnd, ends[p.Range])
 		}
 		life.from, life.to = cmp.Or(life.parentsEnd, created), life.parentsEnd
 		for _, w := range entries(r, life.parentsEnd) {
@@ -112,7 +131,8 @@ func findLifetimes(
 				life.to = w.to
 			}
 		}
-		lastSeal[r.ID], newest = life.to, max(newest, life.to)
+		life.to = max(life.to, ends[r.ID])
+		ends[r.ID], newest = life.to, max(newest, life.to)
 		life.to = max(life.from, life.to)
 		if len(r.Children) == 0 {
 			life.to = forever

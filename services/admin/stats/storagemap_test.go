@@ -93,6 +93,31 @@ func TestStorageMapShowsTiersAndSplits(t *testing.T) {
 	}
 }
 
+func TestStorageMapDatesTheSplitOfAnIdleRange(t *testing.T) {
+	parent := &metadata.Range{
+		ID: rangeID(0), State: metadata.RangeSealed, Children: []storage.RangeID{rangeID(1), rangeID(2)},
+	}
+	addSegment(parent, minute, 5*minute, false, true)
+	ranges := []*metadata.Range{parent}
+	// The first child has stayed empty, and the second could not open a segment until later.
+	for i, opened := range []storage.Time{20 * minute, 28 * minute} {
+		child := &metadata.Range{
+			ID: parent.Children[i], State: metadata.RangeActive, Slice: storage.Slice{Prefix: uint32(i), Depth: 1},
+			Parents: []metadata.Parent{{Range: parent.ID}},
+		}
+		child.Sealed = []*metadata.Segment{{
+			ID: storage.SegmentID{Range: child.ID}, State: metadata.SegmentAbandoned,
+			CreateTime: opened, SealTime: opened + minute,
+		}}
+		ranges = append(ranges, child)
+	}
+	r := mapOf(t, ranges, &v1.GetStorageMapRequest{}).GetRanges()
+	got := []int64{r[0].GetEndTime().GetSeconds(), r[1].GetStartTime().GetSeconds(), r[2].GetStartTime().GetSeconds()}
+	if want := []int64{1200, 1200, 1200}; !slices.Equal(got, want) {
+		t.Errorf("got the split at the seconds %v, want %v", got, want)
+	}
+}
+
 func TestStorageMapOfALongHistoryIsBoundedAndComplete(t *testing.T) {
 	for _, count := range []int{1, 2048} {
 		var ranges []*metadata.Range

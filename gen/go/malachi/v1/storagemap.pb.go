@@ -170,9 +170,10 @@ type RangeHistory struct {
 	Slice *KeySlice `protobuf:"bytes,3,opt,name=slice,proto3" json:"slice,omitempty"`
 	// Numbers of the ranges that it replaced: one after a split, and two after a merge.
 	Parents []uint32 `protobuf:"varint,4,rep,packed,name=parents,proto3" json:"parents,omitempty"`
-	// When the topic was created, or the last segment of a parent was sealed.
+	// When the topic was created, or the range replaced its parents. The latter is an estimate after
+	// a restore, and once the first segments of the new ranges have expired or are folded.
 	StartTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
-	// When its last segment was sealed; unset while the range is active.
+	// When it was replaced; unset while the range is active.
 	EndTime *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
 	// The retained segments in the window, oldest first.
 	Spans         []*SegmentSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`

@@ -162,13 +162,14 @@ class RangeHistory(Message[_RangeHistoryFields]):
             repeated uint32 parents = 4 [packed = true];
             ```
         start_time:
-            When the topic was created, or the last segment of a parent was sealed.
+            When the topic was created, or the range replaced its parents. The latter is an estimate after
+            a restore, and once the first segments of the new ranges have expired or are folded.
 
             ```proto
             optional google.protobuf.Timestamp start_time = 5;
             ```
         end_time:
-            When its last segment was sealed; unset while the range is active.
+            When it was replaced; unset while the range is active.
 
             ```proto
             optional google.protobuf.Timestamp end_time = 6;

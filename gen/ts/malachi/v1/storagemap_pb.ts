@@ -126,14 +126,15 @@ export type RangeHistory = Message<"malachi.v1.RangeHistory"> & {
   parents: number[];
 
   /**
-   * When the topic was created, or the last segment of a parent was sealed.
+   * When the topic was created, or the range replaced its parents. The latter is an estimate after
+   * a restore, and once the first segments of the new ranges have expired or are folded.
    *
    * @generated from field: google.protobuf.Timestamp start_time = 5;
    */
   startTime?: Timestamp | undefined;
 
   /**
-   * When its last segment was sealed; unset while the range is active.
+   * When it was replaced; unset while the range is active.
    *
    * @generated from field: google.protobuf.Timestamp end_time = 6;
    */
