@@ -1,5 +1,5 @@
 import { AccessMode } from "@malachilog/client/v1/access_pb";
-import { useQuery } from "@tanstack/react-query";
+import { useMutation, useQuery } from "@tanstack/react-query";
 import {
   Activity,
   Braces,
@@ -18,7 +18,8 @@ import { Access } from "./access/Access";
 import { SignIn } from "./access/SignIn";
 import { Caller, CallerContext, useCaller } from "./api/caller";
 import { findPostponedRenewal, whoAmIQuery } from "./api/queries";
-import { loadSession, signOut } from "./api/session";
+import { loadSession } from "./api/session";
+import { signOut } from "./api/signout";
 import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
 import { KafkaGroup } from "./groups/KafkaGroup";
@@ -46,12 +47,17 @@ export function App(): ReactNode {
       <main className="centered">
         <h1>Malachi</h1>
         <Loaded query={me}>{() => null}</Loaded>
-        {me.isError && loadSession() && <button onClick={() => signOut()}>Sign out</button>}
+        {me.isError && loadSession() && <SignOutButton>Sign out</SignOutButton>}
       </main>
     );
   }
   const caller = new Caller(me.data);
   return <CallerContext value={caller}>{caller.mustSignIn ? <SignIn /> : <Shell error={me.error} />}</CallerContext>;
+}
+
+function SignOutButton(props: { className?: string; children: ReactNode }): ReactNode {
+  const { mutate, isIdle } = useMutation({ mutationFn: signOut });
+  return <button {...props} aria-label="Sign out" title="Sign out" disabled={!isIdle} onClick={() => mutate()} />;
 }
 
 function Shell({ error }: { error: Error | null }): ReactNode {
@@ -96,9 +102,9 @@ function Shell({ error }: { error: Error | null }): ReactNode {
             <SunMoon />
           </button>
           {caller.signedIn && (
-            <button className="icon" aria-label="Sign out" title="Sign out" onClick={() => signOut()}>
+            <SignOutButton className="icon">
               <LogOut />
-            </button>
+            </SignOutButton>
           )}
         </div>
       </header>

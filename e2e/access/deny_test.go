@@ -43,7 +43,7 @@ var deniedBy = map[string]string{
 	"SweepBuckets AbortTransaction":                          "CLUSTER-ALTER",
 	"ListTopics GetSchema EncodeJson":                        "", // their results are filtered
 	"FlushMetadata ListPolicies DescribePolicy":              "",
-	"CreateToken RevokeSubject WhoAmI":                       "",
+	"CreateToken RevokeSubject SignOut WhoAmI":               "",
 }
 
 const anyChange = "TOPIC-CREATE TOPIC-DELETE TOPIC-ALTER TOPIC-ALTER_CONFIGS"

@@ -64,7 +64,7 @@ var allowed = map[string]string{
 	"AbortTransaction":     "operate",
 	"GiveUpTransaction":    "",
 	"GetSchema EncodeJson": "write read consume other-group manage other-tenant subject view operate token",
-	"ListTopics": "none write read consume other-group manage other-tenant policy transaction subject view " +
+	"ListTopics SignOut": "none write read consume other-group manage other-tenant policy transaction subject view " +
 		"operate token",
 	"CreateToken RevokeSubject": "none write read consume other-group manage other-tenant policy transaction subject view operate",
 	"WhoAmI": "none write read consume other-group manage other-tenant policy transaction subject view " +

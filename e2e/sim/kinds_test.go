@@ -186,7 +186,7 @@ var omittedCalls = map[string]string{
 		"kafka/DescribeLogDirs kafka/DescribeACLs kafka/ListPartitionReassignments kafka/Unsupported " +
 		"kafka/ListTransactions kafka/DescribeTransactions kafka/DescribeProducers kafka/ConsumerGroupDescribe " +
 		"kafka/ListGroups kafka/DescribeGroups kafka/DescribeCluster kafka/DescribeConfigs": "they only read",
-	"CreateToken RevokeSubject DeleteUser SetAccess": "the users of a run never change; see e2e/access",
+	"CreateToken RevokeSubject SignOut DeleteUser SetAccess": "the users of a run never change; see e2e/access",
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the users of a run never change; see scenarios",

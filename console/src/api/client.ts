@@ -54,8 +54,9 @@ async function renew(): Promise<void> {
   if (!refreshToken) return;
   try {
     const { oidc } = await createClient(undefined).service(AccessService).whoAmI({});
-    const session = oidc && (await refreshSession(oidc, refreshToken));
-    if (session && loadSession()) saveSession(session); // unless the user has signed out meanwhile
+    const tokens = oidc && (await refreshSession(oidc, refreshToken));
+    const session = loadSession();
+    if (tokens && session) saveSession({ ...session, ...tokens }); // unless the user has signed out meanwhile
   } catch (cause) {
     // The SDK retries any other error.
     if (isRefusal(cause)) throw new MalachiError(Code.Unauthenticated, "the issuer has ended the session");

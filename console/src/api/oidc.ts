@@ -1,7 +1,7 @@
 // Sign-in with the authorization code flow and PKCE.
 import type { OidcSettings } from "@malachilog/client/v1/access_pb";
 import * as oauth from "oauth4webapi";
-import type { Session } from "./session";
+import type { Tokens } from "./session";
 
 interface Pending {
   state: string;
@@ -63,7 +63,7 @@ export async function startSignIn(settings: OidcSettings): Promise<void> {
 }
 
 /** Completes a sign-in if the issuer has just redirected here. */
-export async function finishSignIn(settings: OidcSettings): Promise<Session | undefined> {
+export async function finishSignIn(settings: OidcSettings): Promise<Tokens | undefined> {
   const params = new URLSearchParams(location.search);
   const pending = JSON.parse(sessionStorage.getItem(pendingKey) ?? "null") as Pending | null;
   if (!pending || !params.has("state")) return undefined;
@@ -83,7 +83,7 @@ export async function finishSignIn(settings: OidcSettings): Promise<Session | un
   return toSession(settings, await oauth.processAuthorizationCodeResponse(server, client, response));
 }
 
-export async function refreshSession(settings: OidcSettings, refreshToken: string): Promise<Session> {
+export async function refreshSession(settings: OidcSettings, refreshToken: string): Promise<Tokens> {
   const [server, client, options] = await discover(settings);
   const response = await oauth.refreshTokenGrantRequest(
     server,
@@ -96,6 +96,17 @@ export async function refreshSession(settings: OidcSettings, refreshToken: strin
   return toSession(settings, { refresh_token: refreshToken, ...tokens });
 }
 
+/** Does nothing if the issuer cannot revoke tokens. */
+export async function revokeRefreshToken(settings: OidcSettings, refreshToken: string): Promise<void> {
+  const [server, client, options] = await discover(settings);
+  if (!server.revocation_endpoint) return;
+  const response = await oauth.revocationRequest(server, client, authenticateClient(settings), refreshToken, {
+    ...options,
+    additionalParameters: { token_type_hint: "refresh_token" },
+  });
+  await oauth.processRevocationResponse(response);
+}
+
 /** Whether the issuer has rejected a request for tokens, so that a retry is of no use. */
 export function isRefusal(error: unknown): boolean {
   return (
@@ -105,7 +116,7 @@ export function isRefusal(error: unknown): boolean {
 }
 
 /** Uses the access token if it is a JWT for the cluster, and otherwise the ID token. */
-function toSession(settings: OidcSettings, tokens: oauth.TokenEndpointResponse): Session {
+function toSession(settings: OidcSettings, tokens: oauth.TokenEndpointResponse): Tokens {
   const token = [tokens.access_token, tokens.id_token].find((t) => t && readAudiences(t).includes(settings.audience));
   if (!token) throw new Error(`the issuer gave no token for the audience ${settings.audience}: check oidc_audience`);
   return { token, refreshToken: tokens.refresh_token };

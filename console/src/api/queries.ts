@@ -4,7 +4,7 @@ import type { Broker } from "@malachilog/client/v1/admin_pb";
 import { QueryClient, queryOptions } from "@tanstack/react-query";
 import { access, admin, listAll, RenewalPostponed } from "./client";
 import { finishSignIn } from "./oidc";
-import { loadSession, signIn, signOut } from "./session";
+import { forgetSession, loadSession, signIn } from "./session";
 
 export const queryClient = new QueryClient({
   defaultOptions: {
@@ -28,13 +28,13 @@ export const whoAmIQuery = queryOptions({
   queryFn: async ({ signal }) => {
     const me = await access.whoAmI({}, { signal }).catch((error: unknown) => {
       if (loadSession() && hasCode(error, Code.Unauthenticated))
-        signOut(`You were signed out: ${describeError(error)}`);
+        forgetSession(`You were signed out: ${describeError(error)}`);
       throw error;
     });
     if (me.oidc) {
       await finishSignIn(me.oidc).then(
         (session) => session && signIn(session),
-        (error: unknown) => signOut(`The sign-in failed: ${describeError(error)}`),
+        (error: unknown) => forgetSession(`The sign-in failed: ${describeError(error)}`),
       );
     }
     return me;

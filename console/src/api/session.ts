@@ -1,10 +1,15 @@
 // The credential of this tab. It is a token, never a key, and is not a cookie, so no other site can
 // use it. Signing in or out reloads the page, which discards all data of the previous user.
 
-export interface Session {
+export interface Tokens {
   token: string;
   /** Set after an OIDC sign-in, if the issuer gave a refresh token. */
   refreshToken?: string | undefined;
+}
+
+export interface Session extends Tokens {
+  /** Outlasts renewals, and is shared by the duplicates of a tab. */
+  id: number;
 }
 
 const [sessionKey, noticeKey] = ["malachi.session", "malachi.notice"];
@@ -17,12 +22,13 @@ export function saveSession(session: Session): void {
   sessionStorage.setItem(sessionKey, JSON.stringify(session));
 }
 
-export function signIn(session: Session): void {
-  saveSession(session);
+export function signIn(tokens: Tokens): void {
+  saveSession({ ...tokens, id: Math.random() });
   location.reload();
 }
 
-export function signOut(reason = ""): void {
+/** Leaves the tokens valid. `signOut` ends them first. */
+export function forgetSession(reason = ""): void {
   sessionStorage.removeItem(sessionKey);
   sessionStorage.setItem(noticeKey, reason);
   location.reload();

@@ -27,6 +27,8 @@ type Proof struct {
 	Key     KeyHash // the key, or the key that created the token
 	Subject string
 	Expires storage.Time // 0: never
+	// ID is the result of HashToken, for a token or an OIDC token.
+	ID SubjectHash
 	// Keys is set for a token that can use only some records.
 	Keys *KeyScope
 
@@ -103,6 +105,9 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Cal
 	}
 	if err == nil && s.isRevoked(c) {
 		return Caller{Proof: p}, errRevokedToken
+	}
+	if err == nil && s.isSignedOut(c) {
+		return Caller{Proof: p}, errSignedOut
 	}
 	if err == nil && len(s.acls) > 0 {
 		c.acls = s.findACLs(c)
@@ -285,6 +290,7 @@ var (
 	errMalformedToken = Unauthenticated("the token is malformed: copy it again")
 	errUnknownToken   = Unauthenticated("the token was revoked, altered, or issued by another cluster: get a new one")
 	errRevokedToken   = Unauthenticated("the tokens of this subject were revoked: get a new one")
+	errSignedOut      = Unauthenticated("the token has signed out: sign in again")
 	errKeylessToken   = Unauthenticated("the token was created without an API key, while access control was off: " +
 		"create a new one with a key")
 	errExpiredToken = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}

@@ -24,7 +24,8 @@ const (
 	// bounds the state, and no user can take another's room.
 	manyRevocations, assuredRevocations = 250_000, 100
 	// RevocationLifetime outlasts every token, also one from a broker whose clock is ahead.
-	RevocationLifetime = MaxTokenLifetime + time.Hour
+	RevocationLifetime = MaxTokenLifetime + clockMargin
+	clockMargin        = time.Hour
 )
 
 // SubjectHash stands for a subject in the state, which therefore names no banned people.
@@ -36,13 +37,24 @@ func HashSubject(subject string) SubjectHash {
 	return SubjectHash(sum[:len(SubjectHash{})])
 }
 
-// Revocation revokes the tokens of a subject. It needs feature level 23.
+// Revocation revokes the tokens of a subject, or one token. It needs feature level 23.
 type Revocation struct {
 	// User need not exist. The revocation also outlasts its deletion, because a user can be created
 	// again with the same keys.
 	User    string
 	Subject SubjectHash
 	Time    storage.Time
+	// Expires is the expiry of the token whose ID is Subject, or 0 if Subject is the hash of a
+	// subject. It needs storage.LevelSignOut.
+	Expires storage.Time
+}
+
+// hasEnded reports whether every token that r revokes has expired, by the clock of any broker.
+func (r Revocation) hasEnded(now storage.Time) bool {
+	if r.Expires != 0 {
+		return time.Duration(now-r.Expires) >= clockMargin
+	}
+	return time.Duration(now-r.Time) >= RevocationLifetime
 }
 
 // revocations has the entries of each user, sorted by subject. States share its slices.
@@ -86,7 +98,7 @@ func (s *State) SumRevocations() (sum uint64) {
 
 // with returns the entries after a revocation, without those that have ended by its time.
 func (r revocations) with(next Revocation) (revocations, error) {
-	hasEnded := func(entry Revocation) bool { return time.Duration(next.Time-entry.Time) >= RevocationLifetime }
+	hasEnded := func(entry Revocation) bool { return entry.hasEnded(next.Time) }
 	out, total := revocations{}, 0
 	for user, entries := range r {
 		if user == next.User || slices.ContainsFunc(entries, hasEnded) {
@@ -106,8 +118,9 @@ func (r revocations) with(next Revocation) (revocations, error) {
 // put adds an entry to a slice that no published state shares.
 func (r revocations) put(entry Revocation) error {
 	i, found := r.search(entry.User, entry.Subject)
+	hasUser := isUserName(entry.User) || entry.User == AdminKeyUser || (entry.User == oidcUser && entry.Expires != 0)
 	switch {
-	case entry.Time <= 0 || (entry.User != AdminKeyUser && !isUserName(entry.User)):
+	case entry.Time <= 0 || !hasUser:
 		return invalid("a revocation needs a time and a valid user name")
 	case found:
 		// With an earlier time, the entry would end too soon, or match a token that was revoked.
@@ -122,8 +135,8 @@ func (r revocations) put(entry Revocation) error {
 }
 
 func refuseRevocation(user string, count int) error {
-	return fmt.Errorf("the user %s has revoked %d subjects in the last %d hours, and there is no room for more: "+
-		"retry later, or revoke all its tokens by replacing its API key: %w",
+	return fmt.Errorf("the user %s has revoked %d subjects or tokens in the last %d hours, and there is no room "+
+		"for more: retry later, or revoke all its tokens by replacing its API key: %w",
 		user, count, RevocationLifetime/time.Hour, storage.ErrTooLarge)
 }
 
@@ -137,14 +150,17 @@ func (r revocations) records() (out []*intrav1.RevocationRecord) {
 }
 
 func (r Revocation) record() *intrav1.RevocationRecord {
-	return &intrav1.RevocationRecord{User: r.User, Subject: r.Subject[:], Time: int64(r.Time)}
+	return &intrav1.RevocationRecord{User: r.User, Subject: r.Subject[:], Time: int64(r.Time), Expires: int64(r.Expires)}
 }
 
 func revocationOf(m *intrav1.RevocationRecord) (*Revocation, error) {
 	if len(m.GetSubject()) != len(SubjectHash{}) {
 		return nil, errMalformed
 	}
-	return &Revocation{User: m.GetUser(), Subject: SubjectHash(m.GetSubject()), Time: storage.Time(m.GetTime())}, nil
+	return &Revocation{
+		User: m.GetUser(), Subject: SubjectHash(m.GetSubject()), Time: storage.Time(m.GetTime()),
+		Expires: storage.Time(m.GetExpires()),
+	}, nil
 }
 
 func revocationsOf(records []*intrav1.RevocationRecord) (out revocations, _ error) {

@@ -80,7 +80,7 @@ func TestFullListOfRevocationsRefusesOnlyNewSubjectsOfItsUser(t *testing.T) {
 	inv.Covers(t, "INV-E9")
 	full := State{revoked: revocations{}}
 	for i := range MaxRevocations {
-		if err := full.revoked.put(Revocation{"shop", HashSubject(fmt.Sprint(i)), 1}); err != nil {
+		if err := full.revoked.put(Revocation{User: "shop", Subject: HashSubject(fmt.Sprint(i)), Time: 1}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -50,6 +50,8 @@ type Token struct {
 	Keys *KeyScope
 	// AfterRevocation is the result of State.FindRevocation for the token's user and subject.
 	AfterRevocation storage.Time
+	// Nonce tells apart tokens that are otherwise equal, as when their key's expiry limits them.
+	Nonce uint64
 }
 
 // Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.
@@ -66,7 +68,7 @@ func (t Token) Sign(secret Secret) (string, error) {
 	if err := t.Scope.validate(MaxGrants); err != nil {
 		return "", err
 	}
-	m := &intrav1.TokenClaims{Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject}
+	m := &intrav1.TokenClaims{Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject, Nonce: t.Nonce}
 	m.AfterRevocation = int64(t.AfterRevocation)
 	advice := "request fewer grants"
 	if t.Keys != nil {
@@ -109,6 +111,7 @@ func ProveToken(text string, secret Secret) (*Proof, error) {
 	p := &Proof{
 		Kind: ByToken, Key: KeyHash(claims.Key), Expires: storage.Time(claims.Expires), Subject: claims.Subject,
 		scope: grantsOf(claims.Grants), secret: secret, afterRevocation: storage.Time(claims.AfterRevocation),
+		ID: HashToken(signed),
 	}
 	// A broker of the previous release signs a single key or prefix in this form.
 	if l := claims.KeyLimit; l != nil {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -52,6 +53,7 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 	token.Expires = earlier(storage.Time(time.Now().Add(lifetime).UnixNano()), c.KeyExpires)
 	// A stale state errs on the safe side: its token is refused like an earlier one.
 	token.AfterRevocation = st.FindRevocation(c.Name(), token.Subject)
+	token.Nonce = rand.Uint64()
 	text, err := token.Sign(st.Secret())
 	if err != nil {
 		return nil, err
@@ -74,6 +76,35 @@ func (s *Service) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectReques
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "an admin must name the user whose keys have created "+
 			"the tokens, in the field user or with --user; your own user is %s", access.Quote(c.Name()))
 	}
+	user := cmp.Or(req.GetUser(), c.Name())
+	unconfirmed, err := s.revoke(ctx, func(st *access.State, now storage.Time) (*access.Revocation, error) {
+		if user != access.AdminKeyUser && st.User(user) == nil {
+			return nil, userNotFound(user)
+		}
+		return &access.Revocation{User: user, Subject: access.HashSubject(subject), Time: now}, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &v1.RevokeSubjectResponse{UnconfirmedBrokers: unconfirmed}, nil
+}
+
+// SignOut revokes the caller's token.
+func (s *Service) SignOut(ctx context.Context, _ *v1.SignOutRequest) (*v1.SignOutResponse, error) {
+	unconfirmed, err := s.revoke(ctx, func(_ *access.State, now storage.Time) (*access.Revocation, error) {
+		return gate.Caller(ctx).SignOut(now)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &v1.SignOutResponse{UnconfirmedBrokers: unconfirmed}, nil
+}
+
+// revocationPlan returns the revocation to store, or nil.
+type revocationPlan func(st *access.State, now storage.Time) (*access.Revocation, error)
+
+// revoke stores a revocation, and returns the brokers that have not confirmed it.
+func (s *Service) revoke(ctx context.Context, plan revocationPlan) (unconfirmed []string, _ error) {
 	if fault := s.deps.ClockFault(); fault != "" { // a time that is far ahead would end other revocations
 		return nil, fmt.Errorf("this broker's clock may be wrong (%s): revoke at another broker: %w",
 			fault, storage.ErrUnavailable)
@@ -81,16 +112,16 @@ func (s *Service) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectReques
 	if err := admission.From(ctx).ChargeStored(0); err != nil {
 		return nil, err
 	}
-	st, err := s.revoke(ctx, cmp.Or(req.GetUser(), c.Name()), subject)
+	st, err := s.storeRevocation(ctx, plan)
 	if err != nil {
 		return nil, err
 	}
-	return &v1.RevokeSubjectResponse{UnconfirmedBrokers: s.Confirm(ctx, st.Version())}, nil
+	return s.Confirm(ctx, st.Version()), nil
 }
 
-// revoke stores one revocation at a time. Each change is a compare-and-set, so a burst of logouts
-// would otherwise repeat its proposals, and crowd out the changes of admins.
-func (s *Service) revoke(ctx context.Context, user, subject string) (*access.State, error) {
+// storeRevocation stores one revocation at a time. Each change is a compare-and-set, so a burst of
+// logouts would otherwise repeat its proposals, and crowd out the changes of admins.
+func (s *Service) storeRevocation(ctx context.Context, plan revocationPlan) (*access.State, error) {
 	select {
 	case s.revoking <- struct{}{}:
 		defer func() { <-s.revoking }()
@@ -98,12 +129,10 @@ func (s *Service) revoke(ctx context.Context, user, subject string) (*access.Sta
 		return nil, ctx.Err()
 	}
 	return s.change(ctx, func(st *access.State) (*access.Change, error) {
-		if user != access.AdminKeyUser && st.User(user) == nil {
-			return nil, userNotFound(user)
+		entry, err := plan(st, storage.Time(time.Now().UnixNano()))
+		if entry == nil {
+			return nil, err
 		}
-		now := storage.Time(time.Now().UnixNano())
-		return &access.Change{
-			Revoke: &access.Revocation{User: user, Subject: access.HashSubject(subject), Time: now},
-		}, nil
+		return &access.Change{Revoke: entry}, nil
 	})
 }

@@ -329,6 +329,7 @@ var rules = map[string]*rule{
 	api.AccessServiceRevokeSubjectProcedure: {
 		check: checkRevocation, everyMode: true, keyless: true, audited: true, flow: unlimited,
 	},
+	api.AccessServiceSignOutProcedure: {everyMode: true, audited: true, flow: unlimited},
 
 	api.AccessServicePutUserProcedure:         changeAccess,
 	api.AccessServiceDeleteUserProcedure:      changeAccess,

@@ -128,7 +128,7 @@ func (v *Verifier) Prove(ctx context.Context, token string) (*access.Proof, erro
 	from := firstText(claims, "iss")
 	for _, is := range v.issuers {
 		if is.url == from {
-			return is.prove(ctx, token, claims)
+			return is.prove(ctx, token, access.HashToken(signed.UnsafePayloadWithoutVerification()), claims)
 		}
 	}
 	accepted := "a configured issuer"
@@ -140,7 +140,9 @@ func (v *Verifier) Prove(ctx context.Context, token string) (*access.Proof, erro
 }
 
 // prove verifies a token whose unverified payload is claims.
-func (is *issuer) prove(ctx context.Context, token string, claims map[string]any) (*access.Proof, error) {
+func (is *issuer) prove(
+	ctx context.Context, token string, id access.SubjectHash, claims map[string]any,
+) (*access.Proof, error) {
 	if err := is.keys.awaitKey(ctx, token); err != nil {
 		return nil, err
 	}
@@ -156,7 +158,7 @@ func (is *issuer) prove(ctx context.Context, token string, claims map[string]any
 	p := &access.Proof{
 		Kind: access.ByOIDC, Subject: fmt.Sprintf("%.*s", access.MaxSubject, verified.Subject),
 		Expires: storage.Time(min(verified.Expiry.Unix(), latestExpiry) * int64(time.Second)),
-		Claims:  listClaims(claims), Issuer: is.url, ExtraIssuer: is.extra,
+		Claims:  listClaims(claims), Issuer: is.url, ExtraIssuer: is.extra, ID: id,
 	}
 	p.SubjectName = fmt.Sprintf("%.*s", access.MaxSubject, firstText(claims, "email", "preferred_username"))
 	return p, nil

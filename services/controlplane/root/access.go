@@ -13,6 +13,10 @@ import (
 // duplicate returns OutcomeConflict, after which the caller compares the state with its goal.
 type ChangeAccess struct{ access.Change }
 
+func (c *ChangeAccess) requiredLevel() storage.Level {
+	return max(storage.FloorLevel, storage.LevelIf(c.Revoke != nil && c.Revoke.Expires != 0, storage.LevelSignOut))
+}
+
 func (c *ChangeAccess) encodeTo(p *intrav1.RootCommand) {
 	p.Body = &intrav1.RootCommand_ChangeAccess{ChangeAccess: c.Record()}
 }

@@ -124,6 +124,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level23-sealing.golden", goldenSealingCommands())
 	golden(t, "testdata/level23-defaults.golden", goldenDefaultCommands())
 	golden(t, "testdata/level23-revocations.golden", goldenRevocationCommands())
+	golden(t, "testdata/level24-signouts.golden", goldenSignOutCommands())
 }
 
 // golden checks a frozen log: the encoder must still write its commands, and its bytes must still

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/storage"
@@ -120,5 +121,17 @@ func goldenRevocationCommands() []Command {
 	return []Command{
 		foundAt(23, 1), revoke(0, "ann", 5), revoke(0, "ann", 5), revoke(1, "ben", 9), revoke(2, "ann", 3),
 		revoke(3, "eve", 0), revoke(3, "eve", 6+storage.Time(access.RevocationLifetime)),
+	}
+}
+
+func goldenSignOutCommands() []Command {
+	const hour = storage.Time(time.Hour)
+	signOut := func(version uint64, user, token string, at, expires storage.Time) Command {
+		entry := &access.Revocation{User: user, Subject: access.HashToken([]byte(token)), Time: at, Expires: expires}
+		return &ChangeAccess{access.Change{ExpectVersion: version, Revoke: entry}}
+	}
+	return []Command{
+		foundAt(24, 1), signOut(0, "web", "a", 5, hour), signOut(1, "(oidc)", "b", 6, 48*hour),
+		signOut(2, "(oidc)", "c", 7, 0), signOut(2, "web", "d", 24*hour, 25*hour),
 	}
 }

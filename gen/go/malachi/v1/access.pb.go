@@ -2042,6 +2042,88 @@ func (x *RevokeSubjectResponse) GetUnconfirmedBrokers() []string {
 	return nil
 }
 
+type SignOutRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignOutRequest) Reset() {
+	*x = SignOutRequest{}
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignOutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignOutRequest) ProtoMessage() {}
+
+func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignOutRequest.ProtoReflect.Descriptor instead.
+func (*SignOutRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+}
+
+type SignOutResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The brokers that did not confirm the change within 5 seconds. They accept the token until they
+	// reconnect.
+	UnconfirmedBrokers []string `protobuf:"bytes,1,rep,name=unconfirmed_brokers,json=unconfirmedBrokers,proto3" json:"unconfirmed_brokers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *SignOutResponse) Reset() {
+	*x = SignOutResponse{}
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignOutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignOutResponse) ProtoMessage() {}
+
+func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignOutResponse.ProtoReflect.Descriptor instead.
+func (*SignOutResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SignOutResponse) GetUnconfirmedBrokers() []string {
+	if x != nil {
+		return x.UnconfirmedBrokers
+	}
+	return nil
+}
+
 type PutUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  *User                  `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -2054,7 +2136,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +2148,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2161,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -2109,7 +2191,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2203,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2216,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -2165,7 +2247,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2177,7 +2259,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2190,7 +2272,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -2224,7 +2306,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2318,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2331,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -2277,7 +2359,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2289,7 +2371,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2302,7 +2384,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -2361,7 +2443,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2373,7 +2455,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2386,7 +2468,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -2447,7 +2529,7 @@ type ChangeAclsRequest struct {
 
 func (x *ChangeAclsRequest) Reset() {
 	*x = ChangeAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2459,7 +2541,7 @@ func (x *ChangeAclsRequest) String() string {
 func (*ChangeAclsRequest) ProtoMessage() {}
 
 func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2472,7 +2554,7 @@ func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ChangeAclsRequest) GetCreate() []*Acl {
@@ -2516,7 +2598,7 @@ type ChangeAclsResponse struct {
 
 func (x *ChangeAclsResponse) Reset() {
 	*x = ChangeAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2528,7 +2610,7 @@ func (x *ChangeAclsResponse) String() string {
 func (*ChangeAclsResponse) ProtoMessage() {}
 
 func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2541,7 +2623,7 @@ func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ChangeAclsResponse) GetUnconfirmedBrokers() []string {
@@ -2572,7 +2654,7 @@ type ListAclsRequest struct {
 
 func (x *ListAclsRequest) Reset() {
 	*x = ListAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2584,7 +2666,7 @@ func (x *ListAclsRequest) String() string {
 func (*ListAclsRequest) ProtoMessage() {}
 
 func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2597,7 +2679,7 @@ func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsRequest.ProtoReflect.Descriptor instead.
 func (*ListAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListAclsRequest) GetPage() *PageRequest {
@@ -2635,7 +2717,7 @@ type ListAclsResponse struct {
 
 func (x *ListAclsResponse) Reset() {
 	*x = ListAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2647,7 +2729,7 @@ func (x *ListAclsResponse) String() string {
 func (*ListAclsResponse) ProtoMessage() {}
 
 func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2660,7 +2742,7 @@ func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsResponse.ProtoReflect.Descriptor instead.
 func (*ListAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListAclsResponse) GetAcls() []*Acl {
@@ -2695,7 +2777,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2707,7 +2789,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2720,7 +2802,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -2749,7 +2831,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[30]
+	mi := &file_malachi_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2761,7 +2843,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[30]
+	mi := &file_malachi_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2774,7 +2856,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -2799,7 +2881,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[31]
+	mi := &file_malachi_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2811,7 +2893,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[31]
+	mi := &file_malachi_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2824,7 +2906,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 type GetAccessStatusResponse struct {
@@ -2845,7 +2927,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[32]
+	mi := &file_malachi_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2857,7 +2939,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[32]
+	mi := &file_malachi_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2870,7 +2952,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -2929,7 +3011,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[33]
+	mi := &file_malachi_v1_access_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2941,7 +3023,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[33]
+	mi := &file_malachi_v1_access_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2954,7 +3036,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Denial) GetUser() string {
@@ -3018,7 +3100,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[34]
+	mi := &file_malachi_v1_access_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3030,7 +3112,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[34]
+	mi := &file_malachi_v1_access_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3043,7 +3125,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -3244,6 +3326,9 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\"H\n" +
 	"\x15RevokeSubjectResponse\x12/\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\x10\n" +
+	"\x0eSignOutRequest\"B\n" +
+	"\x0fSignOutResponse\x12/\n" +
 	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"u\n" +
 	"\x0ePutUserRequest\x12$\n" +
 	"\x04user\x18\x01 \x01(\v2\x10.malachi.v1.UserR\x04user\x12*\n" +
@@ -3334,11 +3419,12 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x0eScramMechanism\x12\x1f\n" +
 	"\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSCRAM_SHA_256\x10\x01\x12\x11\n" +
-	"\rSCRAM_SHA_512\x10\x022\x9f\x06\n" +
+	"\rSCRAM_SHA_512\x10\x022\xe3\x06\n" +
 	"\rAccessService\x12D\n" +
 	"\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12T\n" +
 	"\rRevokeSubject\x12 .malachi.v1.RevokeSubjectRequest\x1a!.malachi.v1.RevokeSubjectResponse\x12B\n" +
+	"\aSignOut\x12\x1a.malachi.v1.SignOutRequest\x1a\x1b.malachi.v1.SignOutResponse\x12B\n" +
 	"\aPutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n" +
 	"\n" +
 	"DeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n" +
@@ -3362,7 +3448,7 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
@@ -3390,26 +3476,28 @@ var file_malachi_v1_access_proto_goTypes = []any{
 	(*CreateTokenResponse)(nil),     // 23: malachi.v1.CreateTokenResponse
 	(*RevokeSubjectRequest)(nil),    // 24: malachi.v1.RevokeSubjectRequest
 	(*RevokeSubjectResponse)(nil),   // 25: malachi.v1.RevokeSubjectResponse
-	(*PutUserRequest)(nil),          // 26: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 27: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 28: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 29: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 30: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 31: malachi.v1.ListUsersResponse
-	(*ChangeAclsRequest)(nil),       // 32: malachi.v1.ChangeAclsRequest
-	(*ChangeAclsResponse)(nil),      // 33: malachi.v1.ChangeAclsResponse
-	(*ListAclsRequest)(nil),         // 34: malachi.v1.ListAclsRequest
-	(*ListAclsResponse)(nil),        // 35: malachi.v1.ListAclsResponse
-	(*SetAccessRequest)(nil),        // 36: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 37: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 38: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 39: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 40: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 41: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 42: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 43: google.protobuf.Duration
-	(*Payload)(nil),                 // 44: malachi.v1.Payload
-	(*PageRequest)(nil),             // 45: malachi.v1.PageRequest
+	(*SignOutRequest)(nil),          // 26: malachi.v1.SignOutRequest
+	(*SignOutResponse)(nil),         // 27: malachi.v1.SignOutResponse
+	(*PutUserRequest)(nil),          // 28: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 29: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 30: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 31: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 32: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 33: malachi.v1.ListUsersResponse
+	(*ChangeAclsRequest)(nil),       // 34: malachi.v1.ChangeAclsRequest
+	(*ChangeAclsResponse)(nil),      // 35: malachi.v1.ChangeAclsResponse
+	(*ListAclsRequest)(nil),         // 36: malachi.v1.ListAclsRequest
+	(*ListAclsResponse)(nil),        // 37: malachi.v1.ListAclsResponse
+	(*SetAccessRequest)(nil),        // 38: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 39: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 40: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 41: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 42: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 43: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 44: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 45: google.protobuf.Duration
+	(*Payload)(nil),                 // 46: malachi.v1.Payload
+	(*PageRequest)(nil),             // 47: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
@@ -3425,13 +3513,13 @@ var file_malachi_v1_access_proto_depIdxs = []int32{
 	11, // 10: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
 	2,  // 11: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
 	2,  // 12: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
-	42, // 13: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	44, // 13: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
 	5,  // 14: malachi.v1.Permissions.allowed:type_name -> malachi.v1.Permissions.Action
 	5,  // 15: malachi.v1.Permissions.audited:type_name -> malachi.v1.Permissions.Action
 	1,  // 16: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
 	6,  // 17: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
 	7,  // 18: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	42, // 19: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	44, // 19: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
 	18, // 20: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
 	22, // 21: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
 	9,  // 22: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
@@ -3439,19 +3527,19 @@ var file_malachi_v1_access_proto_depIdxs = []int32{
 	9,  // 24: malachi.v1.WhoAmIResponse.deny_acls:type_name -> malachi.v1.Acl
 	20, // 25: malachi.v1.WhoAmIResponse.keys:type_name -> malachi.v1.TokenKeys
 	7,  // 26: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	43, // 27: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	45, // 27: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
 	22, // 28: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
 	20, // 29: malachi.v1.CreateTokenRequest.keys:type_name -> malachi.v1.TokenKeys
 	21, // 30: malachi.v1.TokenKeys.read:type_name -> malachi.v1.KeySet
 	21, // 31: malachi.v1.TokenKeys.write:type_name -> malachi.v1.KeySet
-	44, // 32: malachi.v1.KeySet.keys:type_name -> malachi.v1.Payload
-	44, // 33: malachi.v1.KeySet.key_prefixes:type_name -> malachi.v1.Payload
-	44, // 34: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	44, // 35: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	42, // 36: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	46, // 32: malachi.v1.KeySet.keys:type_name -> malachi.v1.Payload
+	46, // 33: malachi.v1.KeySet.key_prefixes:type_name -> malachi.v1.Payload
+	46, // 34: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	46, // 35: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	44, // 36: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
 	8,  // 37: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
 	8,  // 38: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	45, // 39: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	47, // 39: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
 	8,  // 40: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
 	9,  // 41: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
 	9,  // 42: malachi.v1.ListUsersResponse.other_deny_acls:type_name -> malachi.v1.Acl
@@ -3459,39 +3547,41 @@ var file_malachi_v1_access_proto_depIdxs = []int32{
 	9,  // 44: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
 	9,  // 45: malachi.v1.ChangeAclsRequest.create_deny:type_name -> malachi.v1.Acl
 	9,  // 46: malachi.v1.ChangeAclsRequest.delete_deny:type_name -> malachi.v1.Acl
-	45, // 47: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
+	47, // 47: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
 	9,  // 48: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
 	9,  // 49: malachi.v1.ListAclsResponse.deny_acls:type_name -> malachi.v1.Acl
 	1,  // 50: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
 	1,  // 51: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
 	1,  // 52: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	40, // 53: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	41, // 54: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	42, // 53: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	43, // 54: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
 	7,  // 55: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	42, // 56: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	42, // 57: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	44, // 56: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	44, // 57: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
 	15, // 58: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
 	19, // 59: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
 	24, // 60: malachi.v1.AccessService.RevokeSubject:input_type -> malachi.v1.RevokeSubjectRequest
-	26, // 61: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	28, // 62: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	30, // 63: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	32, // 64: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
-	34, // 65: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
-	36, // 66: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	38, // 67: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	17, // 68: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	23, // 69: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	25, // 70: malachi.v1.AccessService.RevokeSubject:output_type -> malachi.v1.RevokeSubjectResponse
-	27, // 71: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	29, // 72: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	31, // 73: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	33, // 74: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
-	35, // 75: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
-	37, // 76: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	39, // 77: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	68, // [68:78] is the sub-list for method output_type
-	58, // [58:68] is the sub-list for method input_type
+	26, // 61: malachi.v1.AccessService.SignOut:input_type -> malachi.v1.SignOutRequest
+	28, // 62: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	30, // 63: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	32, // 64: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	34, // 65: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
+	36, // 66: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
+	38, // 67: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	40, // 68: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	17, // 69: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	23, // 70: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	25, // 71: malachi.v1.AccessService.RevokeSubject:output_type -> malachi.v1.RevokeSubjectResponse
+	27, // 72: malachi.v1.AccessService.SignOut:output_type -> malachi.v1.SignOutResponse
+	29, // 73: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	31, // 74: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	33, // 75: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	35, // 76: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
+	37, // 77: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
+	39, // 78: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	41, // 79: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	69, // [69:80] is the sub-list for method output_type
+	58, // [58:69] is the sub-list for method input_type
 	58, // [58:58] is the sub-list for extension type_name
 	58, // [58:58] is the sub-list for extension extendee
 	0,  // [0:58] is the sub-list for field type_name
@@ -3507,16 +3597,16 @@ func file_malachi_v1_access_proto_init() {
 		(*ReadKeys_Key)(nil),
 		(*ReadKeys_KeyPrefix)(nil),
 	}
-	file_malachi_v1_access_proto_msgTypes[19].OneofWrappers = []any{}
 	file_malachi_v1_access_proto_msgTypes[21].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[24].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[23].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   35,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

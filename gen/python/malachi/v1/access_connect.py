@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import access_pb
-from .access_pb import ChangeAclsRequest, ChangeAclsResponse, CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListAclsRequest, ListAclsResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, RevokeSubjectRequest, RevokeSubjectResponse, SetAccessRequest, SetAccessResponse, WhoAmIRequest, WhoAmIResponse
+from .access_pb import ChangeAclsRequest, ChangeAclsResponse, CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListAclsRequest, ListAclsResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, RevokeSubjectRequest, RevokeSubjectResponse, SetAccessRequest, SetAccessResponse, SignOutRequest, SignOutResponse, WhoAmIRequest, WhoAmIResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -56,6 +56,13 @@ class AccessService(Protocol):
         Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
         are created after it has returned work. The caller must use an API key of that user, or be an
         admin.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def sign_out(self, request: SignOutRequest, ctx: RequestContext[SignOutRequest, SignOutResponse], /) -> SignOutResponse:
+        """
+        Revokes the token that the call is made with, and no other, and ends its streams. That must be
+        an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -187,6 +194,19 @@ class AccessServiceClient(ConnectClient, service=AccessService):
             """
             ...
 
+        async def sign_out(
+            self,
+            request: SignOutRequest,
+            *,
+            headers: Headers | Mapping[str, str] | None = None,
+            timeout_ms: int | None = None,
+        ) -> SignOutResponse:
+            """
+            Revokes the token that the call is made with, and no other, and ends its streams. That must be
+            an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
+            """
+            ...
+
         async def put_user(
             self,
             request: PutUserRequest,
@@ -300,6 +320,13 @@ class AccessServiceSync(Protocol):
         Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
         are created after it has returned work. The caller must use an API key of that user, or be an
         admin.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def sign_out(self, request: SignOutRequest, ctx: RequestContext[SignOutRequest, SignOutResponse], /) -> SignOutResponse:
+        """
+        Revokes the token that the call is made with, and no other, and ends its streams. That must be
+        an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -422,6 +449,19 @@ class AccessServiceClientSync(ConnectClientSync, service=AccessServiceSync):
             Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
             are created after it has returned work. The caller must use an API key of that user, or be an
             admin.
+            """
+            ...
+
+        def sign_out(
+            self,
+            request: SignOutRequest,
+            *,
+            headers: Headers | Mapping[str, str] | None = None,
+            timeout_ms: int | None = None,
+        ) -> SignOutResponse:
+            """
+            Revokes the token that the call is made with, and no other, and ends its streams. That must be
+            an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
             """
             ...
 

@@ -1045,8 +1045,10 @@ type TokenClaims struct {
 	KeyScope *KeyScopeClaims `protobuf:"bytes,6,opt,name=key_scope,json=keyScope,proto3" json:"key_scope,omitempty"`
 	// The time of the subject's revocation when the token was created, if it had one.
 	AfterRevocation int64 `protobuf:"fixed64,7,opt,name=after_revocation,json=afterRevocation,proto3" json:"after_revocation,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Random, so that tokens with equal claims can sign out separately.
+	Nonce         uint64 `protobuf:"fixed64,8,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TokenClaims) Reset() {
@@ -1124,6 +1126,13 @@ func (x *TokenClaims) GetKeyScope() *KeyScopeClaims {
 func (x *TokenClaims) GetAfterRevocation() int64 {
 	if x != nil {
 		return x.AfterRevocation
+	}
+	return 0
+}
+
+func (x *TokenClaims) GetNonce() uint64 {
+	if x != nil {
+		return x.Nonce
 	}
 	return 0
 }
@@ -1249,8 +1258,10 @@ type RevocationRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The first 16 bytes of the subject's SHA-256.
-	Subject       []byte `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
-	Time          int64  `protobuf:"fixed64,3,opt,name=time,proto3" json:"time,omitempty"`
+	Subject []byte `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	Time    int64  `protobuf:"fixed64,3,opt,name=time,proto3" json:"time,omitempty"`
+	// If set, `subject` is the ID of one token, which expires at this time; from level 24.
+	Expires       int64 `protobuf:"fixed64,4,opt,name=expires,proto3" json:"expires,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1302,6 +1313,13 @@ func (x *RevocationRecord) GetSubject() []byte {
 func (x *RevocationRecord) GetTime() int64 {
 	if x != nil {
 		return x.Time
+	}
+	return 0
+}
+
+func (x *RevocationRecord) GetExpires() int64 {
+	if x != nil {
+		return x.Expires
 	}
 	return 0
 }
@@ -1398,7 +1416,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x05group\x18\x03 \x01(\tR\x05group\"9\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\fR\x04hash\x12\x18\n" +
-	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\xbc\x02\n" +
+	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\xd2\x02\n" +
 	"\vTokenClaims\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aexpires\x18\x02 \x01(\x10R\aexpires\x12\x18\n" +
@@ -1406,18 +1424,20 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x06grants\x18\x04 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12@\n" +
 	"\tkey_limit\x18\x05 \x01(\v2#.malachi.internal.v1.KeyLimitClaimsR\bkeyLimit\x12@\n" +
 	"\tkey_scope\x18\x06 \x01(\v2#.malachi.internal.v1.KeyScopeClaimsR\bkeyScope\x12)\n" +
-	"\x10after_revocation\x18\a \x01(\x10R\x0fafterRevocation\"t\n" +
+	"\x10after_revocation\x18\a \x01(\x10R\x0fafterRevocation\x12\x14\n" +
+	"\x05nonce\x18\b \x01(\x06R\x05nonce\"t\n" +
 	"\x0eKeyLimitClaims\x128\n" +
 	"\x06grants\x18\x01 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\bR\x06prefix\"^\n" +
 	"\x0eKeyScopeClaims\x128\n" +
 	"\x06grants\x18\x01 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12\x12\n" +
-	"\x04keys\x18\x02 \x03(\fR\x04keys\"T\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"n\n" +
 	"\x10RevocationRecord\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\fR\asubject\x12\x12\n" +
-	"\x04time\x18\x03 \x01(\x10R\x04time2\xe6\x01\n" +
+	"\x04time\x18\x03 \x01(\x10R\x04time\x12\x18\n" +
+	"\aexpires\x18\x04 \x01(\x10R\aexpires2\xe6\x01\n" +
 	"\x11AccessPeerService\x12f\n" +
 	"\rConfirmAccess\x12).malachi.internal.v1.ConfirmAccessRequest\x1a*.malachi.internal.v1.ConfirmAccessResponse\x12i\n" +
 	"\x0eGetAccessUsage\x12*.malachi.internal.v1.GetAccessUsageRequest\x1a+.malachi.internal.v1.GetAccessUsageResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"

@@ -31,6 +31,8 @@ const (
 	// AccessServiceRevokeSubjectProcedure is the procedure name of the AccessService's RevokeSubject
 	// RPC.
 	AccessServiceRevokeSubjectProcedure = "/malachi.v1.AccessService/RevokeSubject"
+	// AccessServiceSignOutProcedure is the procedure name of the AccessService's SignOut RPC.
+	AccessServiceSignOutProcedure = "/malachi.v1.AccessService/SignOut"
 	// AccessServicePutUserProcedure is the procedure name of the AccessService's PutUser RPC.
 	AccessServicePutUserProcedure = "/malachi.v1.AccessService/PutUser"
 	// AccessServiceDeleteUserProcedure is the procedure name of the AccessService's DeleteUser RPC.
@@ -69,6 +71,13 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("RevokeSubject"),
 			Procedure:  AccessServiceRevokeSubjectProcedure,
+		}
+	})
+	accessServiceSignOutSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("SignOut"),
+			Procedure:  AccessServiceSignOutProcedure,
 		}
 	})
 	accessServicePutUserSpec = sync.OnceValue(func() connect.Spec {
@@ -136,6 +145,9 @@ type AccessServiceClient interface {
 	// are created after it has returned work. The caller must use an API key of that user, or be an
 	// admin.
 	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
+	// Revokes the token that the call is made with, and no other, and ends its streams. That must be
+	// an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
+	SignOut(context.Context, *v1.SignOutRequest) (*v1.SignOutResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
 	// Deletes a user, which revokes all its credentials.
@@ -171,6 +183,9 @@ type AccessServiceHandler interface {
 	// are created after it has returned work. The caller must use an API key of that user, or be an
 	// admin.
 	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
+	// Revokes the token that the call is made with, and no other, and ends its streams. That must be
+	// an OIDC token, or a token with `all_grants`. A repeated call fails with `UNAUTHENTICATED`.
+	SignOut(context.Context, *v1.SignOutRequest) (*v1.SignOutResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
 	// Deletes a user, which revokes all its credentials.
@@ -197,6 +212,7 @@ func RegisterAccessServiceHandler(server *connect.Server, svc AccessServiceHandl
 		connect.Method{Spec: accessServiceWhoAmISpec(), Handler: adapter.whoAmI},
 		connect.Method{Spec: accessServiceCreateTokenSpec(), Handler: adapter.createToken},
 		connect.Method{Spec: accessServiceRevokeSubjectSpec(), Handler: adapter.revokeSubject},
+		connect.Method{Spec: accessServiceSignOutSpec(), Handler: adapter.signOut},
 		connect.Method{Spec: accessServicePutUserSpec(), Handler: adapter.putUser},
 		connect.Method{Spec: accessServiceDeleteUserSpec(), Handler: adapter.deleteUser},
 		connect.Method{Spec: accessServiceListUsersSpec(), Handler: adapter.listUsers},
@@ -220,6 +236,10 @@ func (UnimplementedAccessServiceHandler) CreateToken(context.Context, *v1.Create
 
 func (UnimplementedAccessServiceHandler) RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.RevokeSubject is not implemented")
+}
+
+func (UnimplementedAccessServiceHandler) SignOut(context.Context, *v1.SignOutRequest) (*v1.SignOutResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.SignOut is not implemented")
 }
 
 func (UnimplementedAccessServiceHandler) PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error) {
@@ -273,6 +293,14 @@ func (c *accessServiceClient) CreateToken(ctx context.Context, req *v1.CreateTok
 func (c *accessServiceClient) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error) {
 	var res v1.RevokeSubjectResponse
 	if err := c.client.CallUnary(ctx, accessServiceRevokeSubjectSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *accessServiceClient) SignOut(ctx context.Context, req *v1.SignOutRequest) (*v1.SignOutResponse, error) {
+	var res v1.SignOutResponse
+	if err := c.client.CallUnary(ctx, accessServiceSignOutSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -366,6 +394,18 @@ func (h accessServiceHandler) revokeSubject(ctx context.Context, _ connect.Spec,
 		return err
 	}
 	res, err := h.svc.RevokeSubject(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h accessServiceHandler) signOut(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.SignOutRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.SignOut(ctx, &req)
 	if err != nil {
 		return err
 	}
