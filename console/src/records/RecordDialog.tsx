@@ -13,6 +13,7 @@ import { Choice, Code, Empty, Facts, Notice } from "../ui/elements";
 import { Failure, Loaded } from "../ui/Loaded";
 import { CopyButton } from "./CopyButton";
 import { toJsonLine } from "./export";
+import type { Query } from "./feed";
 import { isHexKey, printHexKey, printKey } from "./filter";
 import { Highlighted } from "./Highlighted";
 import { decodeReadable, decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
@@ -43,17 +44,18 @@ export function openRecord(record: ShownRecord): void {
 
 /** Shows the record that the URL names. It reads the record unless it is one of the rows. */
 export function RecordDialog(props: {
-  topic: string;
+  query: Query;
   isMirror: boolean;
   reference: string;
   rows: readonly ShownRecord[];
 }): ReactNode {
-  const { topic, isMirror, reference, rows } = props;
+  const { isMirror, reference, rows } = props;
+  const { topic, erasureStamp } = props.query;
   const caller = useCaller();
   const [producing, setProducing] = useState(false);
   const index = rows.findIndex((row) => referenceOf(row) === reference || positionOf(row) === reference);
   const query = useQuery<ShownRecord | null>({
-    queryKey: ["record", topic, reference],
+    queryKey: ["record", topic, reference, erasureStamp],
     queryFn: ({ signal }) => findRecord(topic, reference, signal),
     initialData: () => rows[index],
     ...readOnce,

@@ -1,7 +1,6 @@
-import { useMutation } from "@tanstack/react-query";
 import { useVirtualizer } from "@tanstack/react-virtual";
 import { type CSSProperties, memo, type ReactNode, useEffect, useMemo, useRef, useState } from "react";
-import { download } from "../lib/download";
+import { useCaller } from "../api/caller";
 import { formatBytes, formatTime, plural, visible } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
 import { formatType } from "../schemas/Schema";
@@ -10,14 +9,15 @@ import { DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
 import { ChooseColumns, PinnedCells, usePinnedFields } from "./Columns";
+import { useDownload } from "./Download";
 import { useLatestSchema } from "./encode";
-import { toJsonLine } from "./export";
+import { useErasureStamp } from "./erasures";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
 import { compileSearch } from "./filter";
 import { preview } from "./payload";
 import { parsePosition } from "./position";
 import { producedEvent } from "./Produce";
-import { isDecoded, positionOf, readStored } from "./read";
+import { isDecoded, positionOf } from "./read";
 import { openRecord, RecordDialog } from "./RecordDialog";
 import { formatZone, parseTime } from "./time";
 import { Toolbar } from "./Toolbar";
@@ -32,6 +32,7 @@ function useUrlQuery(topic: string): Query {
   const [from, until] = [useParam("from"), useParam("until")];
   const [key, text, header] = [useParam("key"), useParam("q"), useParam("header")];
   const byTimestamp = useTimeField() === "time";
+  const erasureStamp = useErasureStamp(topic, useCaller({ topic }).can("INSPECT_TOPIC"));
   return useMemo(
     () => ({
       topic,
@@ -40,8 +41,9 @@ function useUrlQuery(topic: string): Query {
       byTimestamp,
       position: parsePosition(from),
       search: compileSearch({ key, text, header }),
+      erasureStamp,
     }),
-    [topic, from, until, key, text, header, byTimestamp],
+    [topic, from, until, key, text, header, byTimestamp, erasureStamp],
   );
 }
 
@@ -86,12 +88,7 @@ export function Records(props: {
   useEffect(() => {
     if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
   }, [isTopicEmpty]);
-  const save = useMutation({
-    mutationFn: async () => {
-      const stored = await readStored(topic, forwards ? rows : rows.toReversed(), AbortSignal.timeout(300_000));
-      download(`${topic}.jsonl`, stored.map(toJsonLine));
-    },
-  });
+  const download = useDownload(query, state);
   // Older records would not adjoin the list once a tail has dropped some.
   const canLoad = !state.complete && !live && (forwards || state.droppedOlder === 0);
   let order = !forwards
@@ -102,18 +99,13 @@ export function Records(props: {
   if (position) order = `by offset in partition ${parseInt(position)}`;
   return (
     <Card>
-      <Toolbar
-        query={query}
-        live={live}
-        onReload={reload}
-        onDownload={rows.length > 0 && !save.isPending ? () => save.mutate() : undefined}
-      >
+      <Toolbar query={query} live={live} onReload={reload} onDownload={download.start}>
         <DialogButton label="Columns" title="Show JSON fields as columns">
           <ChooseColumns rows={rows} pinned={pinned} onChange={setPinned} />
         </DialogButton>
       </Toolbar>
       {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
-      {save.error && <Failure error={save.error} onRetry={() => save.mutate()} />}
+      {download.status}
       {state.keyWarning && <Notice tone="warn">{state.keyWarning}</Notice>}
       {state.decodesKeys && (
         <Notice>
@@ -152,7 +144,7 @@ export function Records(props: {
             ))}
         </div>
       </div>
-      {selected && <RecordDialog topic={topic} isMirror={isMirror} reference={selected} rows={rows} />}
+      {selected && <RecordDialog query={query} isMirror={isMirror} reference={selected} rows={rows} />}
     </Card>
   );
 }

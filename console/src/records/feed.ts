@@ -3,6 +3,7 @@ import { type ConsumerRecord, FetchService, MalachiError } from "@malachilog/cli
 import { Encoding } from "@malachilog/client/v1/common_pb";
 import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
+import { dropErased } from "./erasures";
 import type { Search } from "./filter";
 import { hasEncodedKeys } from "./keys";
 import { convertRecord, findTimestamp, getCursor, readBetween, sleep, type ShownRecord } from "./read";
@@ -12,7 +13,7 @@ export const maxRows = 5000;
 const maxBytes = 32 << 20;
 /** A request for more records ends when it has found this much. */
 const [wantedRows, wantedBytes] = [100, 8 << 20];
-/** The page size once the browser has had to discard records that do not match. */
+/** The page size of a download, and once the browser has had to discard records that do not match. */
 const siftedRecords = 1000;
 const tailPage = { maxRecords: 2000, maxBytes: 2 << 20, waitMs: 2000, encoding: Encoding.DATA, decode: true };
 /** The tail reads at most this often while it keeps up, which also limits rendering. */
@@ -31,6 +32,8 @@ export interface Query {
   /** The PARTITION@OFFSET at which to start instead. It needs `forwards`, and selects that partition. */
   position: string | undefined;
   search: Search | undefined;
+  /** The result of `useErasureStamp`. Rows that were read under another one may be erased. */
+  erasureStamp: string;
 }
 
 export interface Row extends ShownRecord {
@@ -119,6 +122,13 @@ export class Feed {
     this.#enqueue(signal, () => this.#follow(AbortSignal.any([signal, this.#signal])));
   }
 
+  /** Yields every page of rows in the direction of the query, and keeps none. */
+  async *readAll(): AsyncGenerator<Row[], void> {
+    this.#pageRecords = siftedRecords;
+    this.#filter = await this.#prepareFilter();
+    yield* this.#query.forwards ? this.#readNewer(this.#signal) : this.#readOlder(this.#signal);
+  }
+
   #enqueue(signal: AbortSignal, read: () => Promise<void>): void {
     this.#reading = this.#reading.then(read).catch((error: unknown) => {
       if (!signal.aborted) this.#update({ error });
@@ -202,7 +212,7 @@ export class Feed {
       );
       this.#end = page.cursor;
       const records = sortByTime(page.records.map(convertRecord));
-      const all = [...this.#select(page, records).reverse(), ...this.state.rows];
+      const all = dropErased([...this.#select(page, records).reverse(), ...this.state.rows]);
       const rows = fit(all);
       this.#update({ rows, droppedOlder: this.state.droppedOlder + all.length - rows.length, error: undefined });
       const isFull = records.length >= tailPage.maxRecords || valueBytesOf(records) >= tailPage.maxBytes / 2;

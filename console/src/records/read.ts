@@ -11,6 +11,8 @@ import { parsePosition } from "./position";
 export interface ShownRecord extends ConsumerRecord {
   /** The Kafka offset, unless the topic is elastic. */
   readonly offset?: bigint | undefined;
+  /** It is the tombstone of an erasure. */
+  readonly eraseMarker?: boolean;
 }
 
 /** A record with its stored bytes. Only these may be exported or written again. */
@@ -155,6 +157,7 @@ export function convertRecord(r: FetchedRecord): ShownRecord {
   return {
     id: r.id,
     tombstone: r.tombstone,
+    eraseMarker: r.eraseMarker,
     keySchema: r.keySchema,
     valueSchema: r.valueSchema,
     ...(r.partition !== undefined && { partition: r.partition, offset: r.offset }),
