@@ -119,7 +119,8 @@ func (s *Service) checkErasure(
 func (s *Service) selectForms(
 	ctx context.Context, t *metadata.Topic, key []byte, req *v1.EraseKeyRequest,
 ) (selected keyforms.Selection, _ []*v1.KeyProblem, err error) {
-	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType()})
+	q := keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType()}
+	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), q)
 	selected.Forms = []*v1.KeyForm{{Key: key, KeySchemaHeader: req.GetKeySchemaHeader()}}
 	_, isData := req.GetKey().GetForm().(*v1.Payload_Data)
 	switch {

@@ -22,8 +22,8 @@ func (b *Broker) recordDevPath(ctx context.Context) error {
 		}
 		if shared != "" {
 			return fmt.Errorf("%w: %s is a copy of %s, and would delete its objects in the bucket %s: start the "+
-				"original, or delete it to use the copy instead. To experiment with its records, use `malachi restore` "+
-				"in a new directory", storage.ErrDataDirRefused, b.cfg.Data, m.DevPath, shared)
+				"original, or delete it to use the copy instead. To experiment with its records, use "+
+				"`malachi restore` in a new directory", storage.ErrDataDirRefused, b.cfg.Data, m.DevPath, shared)
 		}
 	}
 	path, err := filepath.Abs(b.cfg.Data)

@@ -131,8 +131,8 @@ type Erasure struct {
 	// Search is set in the last erasure of a call that has erased a key only as plain text. The
 	// marker has that text.
 	Search SearchState
-	// IsAtEnd means that Marker is the offset that the range was to use next. A mirror has no offset
-	// to spare for a marker.
+	// IsAtEnd means that Marker is the offset that the range was to use next. A mirror has no
+	// offset to spare for a marker.
 	IsAtEnd bool
 }
 

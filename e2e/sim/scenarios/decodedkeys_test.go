@@ -220,14 +220,16 @@ func TestErasureInAMirrorKeepsItsOffsets(t *testing.T) {
 	inv.Covers(t, "INV-K4", "INV-B5")
 	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
 		m := f.createMirror(0, 0, 7) // the last two partitions are empty
-		m.copy(0, 0, 4, copied(0, "a", "secret"), copied(1, "c", "kept"), copied(2, "b", "secret"), copied(3, "a", "secret"))
+		m.copy(0, 0, 4,
+			copied(0, "a", "secret"), copied(1, "c", "kept"), copied(2, "b", "secret"), copied(3, "a", "secret"))
 		f.expect(0, "topic erase t --key a --yes")
 		f.expect(0, "topic erase t --key b --yes --wait", "is complete") // it ends at the same offsets
 		m.copy(0, 4, 5, copied(4, "a", "later"))
 		f.requireSameRecords(f.fetchAll(2), []*kgo.Record{m.records[1], m.records[4]})
 		bucket, err := f.Cluster.Bucket.Objects(f.ctx)
 		f.must(err)
-		found := slices.Concat(searchFiles(maps.All(bucket), "secret"), searchFiles(f.Brokers()[0].Data.Files(), "secret"))
+		found := searchFiles(maps.All(bucket), "secret")
+		found = append(found, searchFiles(f.Brokers()[0].Data.Files(), "secret")...)
 		if len(found) > 0 {
 			f.t.Errorf("the erased values are in %v", found)
 		}

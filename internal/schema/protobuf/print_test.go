@@ -24,7 +24,8 @@ func TestDescriptorIsPrintedWithTheSameRecords(t *testing.T) {
 		{text: `edition = "2023"; message A { int32 n = 1 [features.field_presence = IMPLICIT]; }`, want: "IMPLICIT"},
 		{text: `syntax = "proto3"; import "google/protobuf/descriptor.proto"; message A { int32 n = 1 [(unit) = "m"]; }
 			extend google.protobuf.FieldOptions { string unit = 5000; }`, want: `[(unit) = "m"]`},
-		{text: `syntax = "proto3"; message A { map<string, int32> m = 1; message B {} }`, want: "option map_entry = true;"},
+		{text: `syntax = "proto3"; message A { map<string, int32> m = 1; message B {} }`,
+			want: "option map_entry = true;"},
 	} {
 		compiler := protocompile.Compiler{Resolver: protocompile.WithStandardImports(&protocompile.SourceResolver{
 			Accessor: protocompile.SourceAccessorFromMap(map[string]string{"a.proto": c.text}),

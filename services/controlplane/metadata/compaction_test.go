@@ -25,7 +25,8 @@ func goldenErasureCommands() []Command {
 	step := func(s CompactStep) Command { return &Compact{TopicName: "orders", Topic: uid(1), Time: 20, Step: s} }
 	atEnd := func(key string) Command {
 		return step(RequestErasure{compaction.Erasure{
-			Key: compaction.DigestOf([]byte(key)), Marker: 500, MarkerState: compaction.MarkerNone, Request: 2, IsAtEnd: true,
+			Key: compaction.DigestOf([]byte(key)), Marker: 500, MarkerState: compaction.MarkerNone,
+			Request: 2, IsAtEnd: true,
 		}})
 	}
 	plain, failed := step(NotePlainKeys{Range: rangeID(1, 0), Before: 600}), step(EndSearch{ID: 1, Failed: true})

@@ -115,7 +115,7 @@ func (s *Service) startErasures(
 		e.Request, e.MarkerRetention = request, storage.Time(markerRetention)
 		return s.propose(ctx, t, metadata.RequestErasure{Erasure: e})
 	}
-	// The erasure with the search needs the key from its marker, and the ID that the caller waits for.
+	// A search needs a marker for its key, and the ID that the caller waits for.
 	last := max(0, slices.IndexFunc(erasures, func(e compaction.Erasure) bool {
 		return e.MarkerState == compaction.MarkerExpiring
 	}))

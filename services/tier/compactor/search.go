@@ -12,14 +12,14 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// A call cannot read a large topic to make sure that its keys are plain, so it erases the plain key,
-// and leaves a search to the coordinator. One survey serves all of a topic's searches. The metadata
-// keeps its progress, so that it resumes after a restart, and reads each segment only once.
+// A call cannot read a large topic to make sure that its keys are plain, so it erases the plain
+// key, and leaves a search to the coordinator. One survey serves all of a topic's searches. The
+// metadata keeps its progress, so that it resumes after a restart, and reads a segment only once.
 
 // Searcher finds keys that name a schema.
 type Searcher interface {
-	// SurveyKeys reports whether a topic has such a key. Now and then, it tells onProgress the offset
-	// before which a range has none.
+	// SurveyKeys reports whether a topic has such a key. Now and then, it tells onProgress the
+	// offset before which a range has none.
 	SurveyKeys(
 		ctx context.Context, t *metadata.Topic, onProgress func(*metadata.Range, storage.Offset) error,
 	) (hasEncodedKeys bool, _ error)
@@ -55,7 +55,7 @@ func (s *Service) runSearches(ctx context.Context, cached *metadata.Topic) error
 		if hasEncodedKeys {
 			err := s.eraseOtherForms(ctx, t, &e)
 			if end.Failed = errors.Is(err, storage.ErrConflict); end.Failed {
-				s.deps.Logger.WarnContext(ctx, "an erasure cannot remove other encodings of its key; erase the key again",
+				s.deps.Logger.WarnContext(ctx, "an erasure cannot remove other encodings of its key; repeat it",
 					"topic", t.Name, "erasure", e.ID, "error", err)
 			} else if err != nil {
 				return err

@@ -171,7 +171,8 @@ func (e *eraser) start(ctx context.Context, req *v1.EraseKeyRequest, yes bool) (
 		if err != nil {
 			return nil, err
 		}
-		question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.", e.key, e.topic)
+		question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.",
+			e.key, e.topic)
 		if err := flags.Confirm(ctx, e.std, yes, question); err != nil {
 			return nil, err
 		}
