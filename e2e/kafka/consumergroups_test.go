@@ -148,19 +148,19 @@ func TestPatternsFollowTopicsAndGrants(t *testing.T) {
 	member := consumerJoin("m")
 	member.SubscribedTopicRegex = new(`\w+\.\w+`)
 	check(t, w.beat(member))
-	if len(member.Topics) != 1 {
-		t.Fatalf("the member gets %d topics, but may consume one that matches", len(member.Topics))
+	if len(member.Topics) != 2 {
+		t.Fatalf("the member gets %d topics, but may consume two that match", len(member.Topics))
 	}
 	c.createPartitioned("own.b", 1)
-	w.awaitTopics(member, 2)
+	w.awaitTopics(member, 3)
 	user.Grants.Consume = []string{"*/g"}
 	c.addUser(user)
-	w.awaitTopics(member, 3)
+	w.awaitTopics(member, 4)
 	user.Grants.Consume = []string{"own.*/g"}
 	c.addUser(user)
-	w.awaitTopics(member, 2)
+	w.awaitTopics(member, 3)
 	testcluster.Call(t, c.native.Admin().DeleteTopic, &v1.DeleteTopicRequest{Name: "own.b"})
-	w.awaitTopics(member, 1)
+	w.awaitTopics(member, 2)
 }
 
 func TestClassicMemberOfAMixedGroupFollowsItsGrants(t *testing.T) {

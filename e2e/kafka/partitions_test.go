@@ -65,7 +65,7 @@ func TestConsumersSeeTheAcknowledgedOffsets(t *testing.T) {
 	t.Parallel()
 	c, acked := start(t, testcluster.New(t, 3), "elastic"), ledger{}
 	c.createPartitioned("_t", 3)
-	k := c.connect(kgo.ConsumeRegex(), kgo.ConsumeTopics(".*"), kgo.MetadataMaxAge(time.Second))
+	k := c.connect(kgo.ConsumeRegex(), kgo.ConsumeTopics("_.*"), kgo.MetadataMaxAge(time.Second))
 	for i, partitions := range []int{3, 3, 5} {
 		c.repartition("_t", int32(partitions))
 		sent := c.send(spread("_t", 200*i, 200*(i+1), partitions)...)
@@ -300,12 +300,15 @@ func TestConsumerNeedsTheReadGrant(t *testing.T) {
 		c.createPartitioned(topic, 1)
 		c.writeNative(topic, 0, 1)
 	}
-	key := c.addUser(&v1.User{Name: "reader", Grants: &v1.Grants{Read: []string{"_*"}, Write: []string{"written"}}})
+	for _, elastic := range []string{"_elastic", "written-elastic"} { // only one may be read, and is listed
+		testcluster.Call(t, c.native.Admin().CreateTopic, &v1.CreateTopicRequest{Name: elastic})
+	}
+	key := c.addUser(&v1.User{Name: "reader", Grants: &v1.Grants{Read: []string{"_*"}, Write: []string{"written*"}}})
 	c.poll(c.connect(withKey(key), kgo.ConsumeTopics("_own")), 1)
 	w, _ := c.signIn(key)
 	page, _ := w.fetch("written", place{}, 1)
 	wantError(t, page.Err, kerr.TopicAuthorizationFailed)
-	if listed := w.call(&kmsg.MetadataRequest{Version: 8}).(*kmsg.MetadataResponse).Topics; len(listed) != 2 {
+	if listed := w.call(&kmsg.MetadataRequest{Version: 8}).(*kmsg.MetadataResponse).Topics; len(listed) != 3 {
 		t.Errorf("listed %+v", listed)
 	}
 }

@@ -125,6 +125,8 @@ type Examiner struct {
 	// Backlogs describes the same groups, and Refusals the calls that it has refused recently.
 	Backlogs func() []*v1.GroupBacklog
 	Refusals func() []*v1.RefusedCalls
+	// PatternGroups is the Kafka coordinator's FindPatternGroups.
+	PatternGroups func() map[string]string
 	// Transactions returns the cached table, or nil if it may be stale.
 	Transactions func() *transaction.Table
 	// Shortage is diskspace.Service.Describe.
@@ -229,6 +231,7 @@ func (x *Examiner) examineClients(out *intrav1.ExamineResponse) {
 	}
 	out.Refusals = diagnosis.SelectRefusals(refusals)
 	out.Backlogs = slices.Concat(diagnosis.SelectBacklogs(x.Backlogs()))
+	out.PatternGroups = x.PatternGroups()
 }
 
 // findIncomplete names the sealed segments without a complete replica.

@@ -51,6 +51,13 @@ func (b *Broker) listRefusals() []*v1.RefusedCalls {
 	return all
 }
 
+func (b *Broker) findPatternGroups() map[string]string {
+	if b.kafkaGroups == nil {
+		return nil
+	}
+	return b.kafkaGroups.FindPatternGroups()
+}
+
 func (b *Broker) listBacklogs() (all []*v1.GroupBacklog) {
 	for _, l := range b.groups.Lags() {
 		all = append(all, &v1.GroupBacklog{

@@ -67,6 +67,7 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 		Shortage:       b.space.Describe,
 		Backlogs:       b.listBacklogs,
 		Refusals:       b.listRefusals,
+		PatternGroups:  b.findPatternGroups,
 		ListSuspects:   b.salvageDir().ListSuspects,
 		AdviseSalvage:  b.salvageDir().Advise, ExamineResources: b.examineResources,
 		ExamineForStop: b.examineForStop, DescribeStopWait: b.describeStopWait,

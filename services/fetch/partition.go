@@ -39,7 +39,7 @@ func (s *Service) readPartitioned(ctx context.Context, name string, c partition.
 		return nil, err
 	case t.Partitions.Count == 0:
 		return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "topic %s is elastic, so it has no Kafka offsets: use a time "+
-			"or a cursor, or convert it with `malachi topic update %[1]s --kafka-partitions N`", t.Name)
+			"or a cursor, or convert it with `malachi topic update %[1]s --kafka-partitions 1`", t.Name)
 	case int(c.Number) >= t.Partitions.Count:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "topic %s has no partition %d: want 0 to %d",
 			t.Name, c.Number, t.Partitions.Count-1)

@@ -115,6 +115,7 @@ type Server struct {
 	sessions     sessionBudget
 	topicSeed    maphash.Seed
 	estimates    estimates
+	omissions    omissions
 	blocked      sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context

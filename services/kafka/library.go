@@ -22,8 +22,8 @@ type library struct {
 	adoptsTopicIDs bool
 	// deliversMarkers: it can pass a control record to the application.
 	deliversMarkers bool
-	// seesElastic: it wants elastic topics listed, and reports that it cannot read them.
-	seesElastic bool
+	// wantsElasticMarked: it wants elastic topics listed with an error, and reports them.
+	wantsElasticMarked bool
 	// overtakes: it sends to a partition's new leader while batches are in flight to the old one.
 	overtakes bool
 	// resendsInOrder: after a retryable error, its idempotent producer sends the same batches
@@ -63,7 +63,7 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 			codecs:          records.AllCodecs,
 			readsAppendTime: true,
 			adoptsTopicIDs:  true,
-			seesElastic:     true,
+			wantsElasticMarked: true,
 		}
 	case req.Version == 0: // as kafka-go's Reader asks, without a name
 		return library{deliversMarkers: true}

@@ -74,8 +74,7 @@ func (c *Call) NameTopic(ctx context.Context, id storage.TopicUID) (string, erro
 	return "", kerr.UnknownTopicID
 }
 
-// describeTopics serves Metadata. It shows an elastic topic only if asked by name, so that no
-// consumer's pattern matches it.
+// describeTopics serves Metadata.
 func (s *Server) describeTopics(
 	ctx context.Context,
 	c *Call,
@@ -89,7 +88,7 @@ func (s *Server) describeTopics(
 	res.ControllerID = nodes.Controller
 	defer c.addOperations(req, res)
 	if req.Topics == nil || (req.Version == 0 && len(req.Topics) == 0) {
-		return c.addPartitioned(ctx, res, nodes)
+		return c.addAllTopics(ctx, res, nodes)
 	}
 	names, failures := make([]string, len(req.Topics)), make([]error, len(req.Topics))
 	for i, requested := range req.Topics {
@@ -178,13 +177,13 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	return nil
 }
 
-// addPartitioned adds the partitioned topics visible to the caller. The response cannot report an
-// outage, and some clients need it for any work, so it falls back on the cache.
-func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, nodes *Nodes) error {
+// addAllTopics adds the topics visible to the caller. The response cannot report an outage, and
+// some clients need it for any work, so it falls back on the cache.
+func (c *Call) addAllTopics(ctx context.Context, res *kmsg.MetadataResponse, nodes *Nodes) error {
 	s, visible := c.conn.server, admission.ListFilter(ctx)
 	topics, complete := s.ListTopics(ctx)
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
-		return (t.Partitions.Count == 0 && !c.conn.library.seesElastic) || !visible(t.Name, "")
+		return !visible(t.Name, "") || (t.Partitions.Count == 0 && !c.listsElastic(t.Name))
 	})
 	stale := make([]bool, len(topics))
 	if !complete {
@@ -195,12 +194,29 @@ func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, n
 		if err := c.addTopic(res, nodes, t, stale[i] || !ok || cached.UID != t.UID); err != nil {
 			return err
 		}
-		if t.Partitions.Count == 0 {
+		if t.Partitions.Count == 0 && c.conn.library.wantsElasticMarked {
 			added := &res.Topics[len(res.Topics)-1]
 			added.ErrorCode, added.Partitions = kerr.InvalidTopicException.Code, nil
 		}
 	}
 	return nil
+}
+
+// listsElastic reports whether a list of all topics has a visible elastic topic. A consumer whose
+// pattern matches the topic must fail, as if it had named it. An error in the list would not do:
+// some clients ignore it, and others fail although they do not consume the topic. Callers who may
+// not read the topic, such as monitors, would only fail to get its offsets.
+func (c *Call) listsElastic(name string) bool {
+	switch s := c.conn.server; {
+	case c.conn.library.wantsElasticMarked:
+		return true
+	case !c.permits(name, access.ToRead...):
+		return false
+	case s.OmitsElastic():
+		s.NoteOmission(Omission{ClientID: c.ClientID})
+		return false
+	}
+	return true
 }
 
 // ListTopics returns all topics, or the cached ones if a metadata shard does not respond. It checks

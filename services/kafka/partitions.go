@@ -20,7 +20,7 @@ const blockedGrace, blockedInterval = 2 * time.Second, 50 * time.Millisecond
 
 // ErrElastic means that a topic has no partitions to read.
 var ErrElastic = Fail(kerr.InvalidTopicException,
-	"the topic is elastic: convert it with `malachi topic update TOPIC --kafka-partitions N`")
+	"the topic is elastic: convert it with `malachi topic update TOPIC --kafka-partitions 1`")
 
 // FindPartition returns a partition of a topic. Its errors, ErrElastic and
 // UNKNOWN_TOPIC_OR_PARTITION, are final only if t is from Server.ReadTopic.
@@ -118,9 +118,10 @@ func (c *Call) reportRead(ctx context.Context, topic string, err, elastic error)
 }
 
 // AdviseConversion returns the command that lets Kafka consumers read a topic, or "" if they can.
+// Only a single partition keeps the order of each key.
 func AdviseConversion(t *metadata.Topic) string {
 	if _, err := FindPartition(t, 0); !errors.Is(err, ErrElastic) {
 		return ""
 	}
-	return fmt.Sprintf("malachi topic update %s --kafka-partitions %d", t.Name, len(t.Owners()))
+	return fmt.Sprintf("malachi topic update %s --kafka-partitions 1", t.Name)
 }

@@ -94,8 +94,7 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
   );
   const conversion = (
     <>
-      None. For Kafka consumers, run{" "}
-      <code>{`malachi topic update ${topic.name} --kafka-partitions ${topic.activeRanges || 1}`}</code>
+      None. For Kafka consumers, run <code>{`malachi topic update ${topic.name} --kafka-partitions 1`}</code>
     </>
   );
   const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // TopicWarning is a warning from a topic's description.
@@ -16,7 +17,7 @@ type TopicWarning struct{ Topic, Text string }
 // addWarnings leaves the state as it is. Every rolling change of a setting passes through a
 // difference, and would never end if it waited for a healthy cluster.
 func (a *assessment) addWarnings(out *v1.ClusterHealth) {
-	out.Warnings = slices.Concat(a.compareSettings(), a.warnOfMisplacedKeys())
+	out.Warnings = slices.Concat(a.compareSettings(), a.warnOfMisplacedKeys(), a.warnOfPatterns())
 	if a.UnsealedUsers != "" {
 		text := "The backup of the users is missing or old, because " + a.UnsealedUsers + "."
 		out.Warnings = append(out.Warnings, &v1.HealthCause{Setting: "admin_keys", Text: text})
@@ -50,6 +51,43 @@ func (a *assessment) compareSettings() (warnings []*v1.HealthCause) {
 		}
 	}
 	return warnings
+}
+
+// warnOfPatterns names the Kafka groups that the raise to storage.LevelElasticPatterns can stop.
+func (a *assessment) warnOfPatterns() []*v1.HealthCause {
+	const maxNames = 50
+	topics := map[string]string{} // by group
+	for _, report := range a.Reports {
+		for group, topic := range report.GetPatternGroups() {
+			topics[group] = max(topics[group], topic)
+		}
+	}
+	if len(topics) == 0 {
+		return nil
+	}
+	var certain, possible []string
+	for _, group := range slices.Sorted(maps.Keys(topics)) {
+		if topic := topics[group]; topic != "" {
+			certain = append(certain, fmt.Sprintf("%q (topic %s)", group, topic))
+		} else {
+			possible = append(possible, fmt.Sprintf("%q", group))
+		}
+	}
+	join := func(names []string) string {
+		if len(names) > maxNames {
+			names = append(names[:maxNames], fmt.Sprint("and ", len(names)-maxNames, " more"))
+		}
+		return strings.Join(names, ", ")
+	}
+	text := fmt.Sprintf("From feature level %d, a Kafka consumer fails if its pattern matches an elastic topic: "+
+		"convert the topic, or narrow the pattern.", storage.LevelElasticPatterns)
+	if len(certain) > 0 {
+		text += " These groups have such a pattern: " + join(certain) + "."
+	}
+	if len(possible) > 0 {
+		text += " These groups list all topics, so they may have such a pattern: " + join(possible) + "."
+	}
+	return []*v1.HealthCause{{Text: text}}
 }
 
 func (a *assessment) warnOfMisplacedKeys() []*v1.HealthCause {

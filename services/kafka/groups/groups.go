@@ -107,7 +107,7 @@ func New(cfg Config, deps Deps) *Service {
 		self: cfg.Self, sessionMS: int32(cmp.Or(cfg.SessionTimeout, DefaultSessionTimeout).Milliseconds()), deps: deps,
 		started: time.Now(), refusalTime: refusalTime,
 	}
-	s.patterns = newPatterns(s.listPartitioned)
+	s.patterns = newPatterns(s.listNames)
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)
 	kafka.Register(deps.Server, kafka.API{Max: 9, TooLarge: kerr.GroupMaxSizeReached}, s.join)
 	kafka.Register(deps.Server, kafka.API{

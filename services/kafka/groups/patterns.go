@@ -250,10 +250,10 @@ func (p *patterns) remember(pattern string, found *matches) {
 	p.known[pattern] = found
 }
 
-// listPartitioned returns the sorted names of the topics that a pattern can match, from the cache.
-func (s *Service) listPartitioned() (names []string) {
+// listNames returns the sorted names of the topics that a pattern can match, from the cache.
+func (s *Service) listNames() (names []string) {
 	for t := range s.deps.ControlPlane.CachedTopicsOfAllShards() {
-		if t.Partitions.Count > 0 && !t.IsStaging() {
+		if !t.IsStaging() {
 			names = append(names, t.Name)
 		}
 	}

@@ -187,7 +187,11 @@ func (r *resolver) authorizeNames(ctx context.Context, names []string) error {
 // version of it, or zero.
 func (r *resolver) findTopic(ctx context.Context, name string, stored consumer.Topic, isNamed bool) consumer.Topic {
 	cached, _ := r.service.deps.ControlPlane.CachedTopic(name)
-	t := showTopic(cached, stored, isNamed)
+	omitsElastic := !isNamed && r.service.deps.Server.OmitsElastic()
+	if omitsElastic && cached != nil && cached.Partitions.Count == 0 {
+		r.service.deps.Server.NoteOmission(kafka.Omission{Group: r.group, Topic: name})
+	}
+	t := showTopic(cached, stored, omitsElastic)
 	t.Name = name
 	removesPartitions := stored.Partitions > 0 && (t.UID != stored.UID || t.Partitions < stored.Partitions)
 	if !removesPartitions {
@@ -197,14 +201,13 @@ func (r *resolver) findTopic(ctx context.Context, name string, stored consumer.T
 	if all == nil {
 		return stored
 	}
-	return showTopic(all[name], stored, isNamed)
+	return showTopic(all[name], stored, omitsElastic)
 }
 
 // showTopic returns what replaces a group's version of a topic, which is nil if it does not exist.
-// An elastic topic has one partition if it is named, so that its consumer fails as a classic one
-// does.
-func showTopic(t *metadata.Topic, stored consumer.Topic, isNamed bool) consumer.Topic {
-	if t == nil || (t.Partitions.Count == 0 && !isNamed) {
+// An elastic topic has one partition, so that its consumer fails as a classic one does.
+func showTopic(t *metadata.Topic, stored consumer.Topic, omitsElastic bool) consumer.Topic {
+	if t == nil || (t.Partitions.Count == 0 && omitsElastic) {
 		stored.Partitions = 0
 		return stored
 	}
@@ -239,6 +242,6 @@ func (r *resolver) readCatalog(ctx context.Context) consumer.Catalog {
 		return nil
 	}
 	return func(name string) (consumer.Topic, bool) {
-		return showTopic(all[name], consumer.Topic{}, true), all[name] != nil
+		return showTopic(all[name], consumer.Topic{}, false), all[name] != nil
 	}
 }

@@ -48,7 +48,7 @@ var (
 	ErrTooOld    = fmt.Errorf("the source is a Malachi cluster below feature level 21: upgrade it to 0.6.0 or "+
 		"later, and raise its feature level: %w", storage.ErrConflict)
 	ErrElastic = fmt.Errorf("the source's topic is elastic, so Kafka clients cannot read it: convert it with "+
-		"`malachi topic update --kafka-partitions`: %w", storage.ErrConflict)
+		"`malachi topic update TOPIC --kafka-partitions 1`: %w", storage.ErrConflict)
 )
 
 // AccessAdvice says what the copier's user needs in the source.

@@ -139,7 +139,7 @@ func lagText(g *v1.DescribeGroupResponse) string {
 	switch {
 	case g.Lag == nil && g.GetKafka() && len(g.GetPositions()) == 0:
 		return "the lag is unknown because Kafka consumers cannot read an elastic topic: " +
-			"convert it with `malachi topic update --kafka-partitions`, or delete the group"
+			"convert it with `malachi topic update TOPIC --kafka-partitions 1`, or delete the group"
 	case g.Lag == nil:
 		return "the lag is unknown because a range is unreachable"
 	case g.GetLag() == 0:

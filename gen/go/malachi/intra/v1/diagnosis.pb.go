@@ -180,8 +180,11 @@ type ExamineResponse struct {
 	FailingAdoptions     uint64 `protobuf:"varint,90,opt,name=failing_adoptions,json=failingAdoptions,proto3" json:"failing_adoptions,omitempty"`
 	FailingAdoptionTopic string `protobuf:"bytes,91,opt,name=failing_adoption_topic,json=failingAdoptionTopic,proto3" json:"failing_adoption_topic,omitempty"`
 	FailingAdoptionError string `protobuf:"bytes,92,opt,name=failing_adoption_error,json=failingAdoptionError,proto3" json:"failing_adoption_error,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The Kafka groups that can fail at feature level 24, each with an elastic topic that its pattern
+	// matches. The topic is empty if only the group's clients know their patterns.
+	PatternGroups map[string]string `protobuf:"bytes,100,rep,name=pattern_groups,json=patternGroups,proto3" json:"pattern_groups,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -443,6 +446,13 @@ func (x *ExamineResponse) GetFailingAdoptionError() string {
 		return x.FailingAdoptionError
 	}
 	return ""
+}
+
+func (x *ExamineResponse) GetPatternGroups() map[string]string {
+	if x != nil {
+		return x.PatternGroups
+	}
+	return nil
 }
 
 // A background job that has panicked recently.
@@ -889,7 +899,7 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\x1a\x16malachi/v1/admin.proto\"+\n" +
 	"\x0eExamineRequest\x12\x19\n" +
-	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xa2\x0f\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xc4\x10\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -929,11 +939,15 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x0fshared_settings\x18P \x03(\v28.malachi.internal.v1.ExamineResponse.SharedSettingsEntryR\x0esharedSettings\x12+\n" +
 	"\x11failing_adoptions\x18Z \x01(\x04R\x10failingAdoptions\x124\n" +
 	"\x16failing_adoption_topic\x18[ \x01(\tR\x14failingAdoptionTopic\x124\n" +
-	"\x16failing_adoption_error\x18\\ \x01(\tR\x14failingAdoptionError\x1a?\n" +
+	"\x16failing_adoption_error\x18\\ \x01(\tR\x14failingAdoptionError\x12^\n" +
+	"\x0epattern_groups\x18d \x03(\v27.malachi.internal.v1.ExamineResponse.PatternGroupsEntryR\rpatternGroups\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a@\n" +
+	"\x12PatternGroupsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
 	"\x12_disk_left_secondsB\x1b\n" +
@@ -993,7 +1007,7 @@ func file_malachi_internal_v1_diagnosis_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_diagnosis_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
 	(StopPhase)(0),             // 0: malachi.internal.v1.StopPhase
 	(*ExamineRequest)(nil),     // 1: malachi.internal.v1.ExamineRequest
@@ -1006,8 +1020,9 @@ var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
 	(*MinuteCounts)(nil),       // 8: malachi.internal.v1.MinuteCounts
 	nil,                        // 9: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
 	nil,                        // 10: malachi.internal.v1.ExamineResponse.SharedSettingsEntry
-	(*v1.RefusedCalls)(nil),    // 11: malachi.v1.RefusedCalls
-	(*v1.GroupBacklog)(nil),    // 12: malachi.v1.GroupBacklog
+	nil,                        // 11: malachi.internal.v1.ExamineResponse.PatternGroupsEntry
+	(*v1.RefusedCalls)(nil),    // 12: malachi.v1.RefusedCalls
+	(*v1.GroupBacklog)(nil),    // 13: malachi.v1.GroupBacklog
 }
 var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
 	9,  // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
@@ -1018,16 +1033,17 @@ var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
 	4,  // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
 	5,  // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
 	0,  // 7: malachi.internal.v1.ExamineResponse.stop_phase:type_name -> malachi.internal.v1.StopPhase
-	11, // 8: malachi.internal.v1.ExamineResponse.refusals:type_name -> malachi.v1.RefusedCalls
-	12, // 9: malachi.internal.v1.ExamineResponse.backlogs:type_name -> malachi.v1.GroupBacklog
+	12, // 8: malachi.internal.v1.ExamineResponse.refusals:type_name -> malachi.v1.RefusedCalls
+	13, // 9: malachi.internal.v1.ExamineResponse.backlogs:type_name -> malachi.v1.GroupBacklog
 	10, // 10: malachi.internal.v1.ExamineResponse.shared_settings:type_name -> malachi.internal.v1.ExamineResponse.SharedSettingsEntry
-	1,  // 11: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
-	2,  // 12: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
-	12, // [12:13] is the sub-list for method output_type
-	11, // [11:12] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	11, // 11: malachi.internal.v1.ExamineResponse.pattern_groups:type_name -> malachi.internal.v1.ExamineResponse.PatternGroupsEntry
+	1,  // 12: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
+	2,  // 13: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
+	13, // [13:14] is the sub-list for method output_type
+	12, // [12:13] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_diagnosis_proto_init() }
@@ -1042,7 +1058,7 @@ func file_malachi_internal_v1_diagnosis_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_diagnosis_proto_rawDesc), len(file_malachi_internal_v1_diagnosis_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
