@@ -20,7 +20,14 @@ import (
 )
 
 func (c *cluster) setPartitioner(name string) *v1.UpdateTopicResponse {
-	return testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "t", Partitioner: &name})
+	return testcluster.Call(c.t, c.native.Admin().UpdateTopic,
+		&v1.UpdateTopicRequest{Name: "t", Partitioner: &name, Accept: []string{"moved-keys"}})
+}
+
+// awayFromGuess is awayFrom for a topic whose first key comes from a native client.
+func awayFromGuess(key string, k, count int) int32 {
+	home := partition.Topic{Count: count, Partitioner: partition.Murmur2}.HomeOf([]byte(key))
+	return (home + int32(k)) % int32(count)
 }
 
 func (c *cluster) putNatively(key, value string) error {
@@ -61,7 +68,7 @@ func TestNativeUpdateReplacesTheValuesOfAKafkaProducer(t *testing.T) {
 
 func TestDefaultPartitionerDoesNotSeparateAKeyFromItsValue(t *testing.T) {
 	inv.Covers(t, "INV-F5")
-	c, away := startKeyed(t, 4, "", false), awayFrom("k", 1, 4)
+	c, away := startKeyed(t, 4, "", false), awayFromGuess("k", 1, 4)
 	check(t, c.putNatively("own", "v")) // which settles the partitioner
 	c.put(away, "k", "old")
 	for range 2 {
@@ -69,7 +76,7 @@ func TestDefaultPartitionerDoesNotSeparateAKeyFromItsValue(t *testing.T) {
 	}
 	check(t, c.putNatively("own", "v"))
 	c.wantPlaces("k", at(away, "old"))
-	c.setPartitioner("xxhash")
+	c.setPartitioner("murmur2")
 	check(t, c.putNatively("k", "new"))
 }
 
@@ -146,12 +153,13 @@ func TestAdoptedPartitionerRefusesARetryWithoutDenyingIt(t *testing.T) {
 func TestFirstPartitionerOfACopiedTopicMovesNoKey(t *testing.T) {
 	c := startKeyed(t, 4, "", false)
 	c.put(1, "k", "v")
-	if warning := c.setPartitioner("murmur2").GetOrderWarning(); warning != "" {
-		t.Errorf("got the warning %q, want none", warning)
+	update := func(partitioner string) error {
+		_, err := c.native.Admin().UpdateTopic(t.Context(),
+			&v1.UpdateTopicRequest{Name: "t", Partitioner: &partitioner})
+		return err
 	}
-	if c.setPartitioner("crc32").GetOrderWarning() == "" {
-		t.Error("the second partitioner is not pointed out")
-	}
+	check(t, update("murmur2"))
+	wantText(t, update("crc32"), "moved-keys")
 }
 
 func TestResentTombstoneSparesALaterValueInItsNewHome(t *testing.T) {

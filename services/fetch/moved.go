@@ -22,7 +22,7 @@ func (p *lastPage) checkMoved(
 		return false, nil
 	}
 	t := walk.topic
-	follows := !t.Partitions.HasDefaultPartitioner()
+	follows := t.Partitions.IsFollowed()
 	r, isDated, err := walk.findLaterDeletion(ctx, in, m, follows)
 	if r != nil && !follows && in.Partition.Pinned {
 		// Until compaction thins it, a batch is pinned unless XXHash has placed it.
@@ -44,7 +44,7 @@ func (p *lastPage) checkMoved(
 		return true, nil
 	}
 	advice := ""
-	if !follows {
+	if !follows && t.Partitions.HasDefaultPartitioner() {
 		advice = ". If the topic has only native writers, `malachi topic update " + t.Name +
 			" --partitioner xxhash` limits this to the keys that have moved"
 	}

@@ -295,7 +295,8 @@ func TestProducerTableDoesNotKeepTheDisksFull(t *testing.T) {
 			f.run("policy", "update", "default", "--segment-max-age", "1m", "--retention-max-age", "1m", "--yes")
 		},
 		"trim": func(f *fixture) {
-			end := int64(f.listSegments(topic, v1.Segment_SEALED)[0].GetEnd())
+			sealed := f.listSegments(topic, v1.Segment_SEALED)
+			end := int64(sealed[len(sealed)-1].GetEnd())
 			f.await("the trim succeeds", func() error { return f.trimPartition(end) })
 		},
 	}

@@ -29,6 +29,12 @@ func (t Topic) IsGuessed() bool {
 	return t.HasDefaultPartitioner() || (t.Choice != Chosen && t.PartitionerTime != 0)
 }
 
+// IsFollowed reports whether the topic's writers can be assumed to use its partitioner. A guess
+// holds only until a key contradicts it.
+func (t Topic) IsFollowed() bool {
+	return !t.HasDefaultPartitioner() && (!t.IsGuessed() || !t.HasMisplacedKeys())
+}
+
 // Fit finds the partitioner that has placed some keys. The zero value has seen none.
 type Fit struct {
 	// Keys counts the keys that were added.
@@ -50,12 +56,16 @@ func (f *Fit) Add(keys [][]byte, number int32, counts []int) {
 	}
 }
 
-// Best returns the first partitioner that explains the most keys, or XXHash if that leaves over a
-// quarter of them unexplained.
+// Best returns a partitioner that explains the most keys, or XXHash if that leaves over a quarter
+// of them unexplained. It prefers Murmur2, also without any key, because the Kafka producers that
+// are yet to come most likely use it.
 func (f *Fit) Best() Partitioner {
 	maxMatches := slices.Max(f.matches[:])
-	if 4*maxMatches < 3*f.Keys {
+	switch {
+	case 4*maxMatches < 3*f.Keys:
 		return XXHash
+	case f.matches[Murmur2] == maxMatches:
+		return Murmur2
 	}
 	return Partitioner(slices.Index(f.matches[:], maxMatches))
 }
