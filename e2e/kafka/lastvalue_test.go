@@ -207,7 +207,18 @@ func TestKafkaRetryAcrossAConversionIsStoredOnce(t *testing.T) {
 
 func TestJavaProducerKeepsItsOrderAcrossConnections(t *testing.T) {
 	inv.Covers(t, "INV-W10")
-	c := startKeyed(t, 0, "", false)
+	t.Parallel()
+	for _, partitions := range []int32{0, 1} {
+		t.Run(fmt.Sprint(partitions, " partitions"), func(t *testing.T) {
+			checkOrderAcrossConnections(t, startKeyed(t, partitions, "", false))
+		})
+	}
+}
+
+func checkOrderAcrossConnections(t *testing.T, c *cluster) {
+	t.Helper()
+	c.writeNative("t", 0, 1)
+	c.roll("t") // a partition now takes any first sequence
 	former, next := c.dial(0), c.dial(0)
 	for _, w := range []wire{former, next} {
 		w.call(&kmsg.ApiVersionsRequest{
@@ -217,16 +228,15 @@ func TestJavaProducerKeepsItsOrderAcrossConnections(t *testing.T) {
 	send := func(w wire, n int32) error {
 		return w.produce(request("t", 0, n, kmsg.Record{Key: []byte("k"), Value: fmt.Append(nil, n)}))
 	}
+	wantError(t, send(next, 1), kerr.NotLeaderForPartition) // the first batch is delayed
+	wantError(t, send(next, 2), kerr.NotLeaderForPartition)
 	check(t, send(former, 0))
-	wantError(t, send(next, 2), kerr.NotLeaderForPartition) // batch 1 is delayed
-	wantError(t, send(next, 3), kerr.NotLeaderForPartition)
-	check(t, send(former, 1))
-	for n := range int32(3) {
-		check(t, send(next, 2+n))
+	for n := range int32(4) {
+		check(t, send(next, 1+n))
 	}
 	wantError(t, send(former, 6), kerr.NotLeaderForPartition) // the leader has returned
-	c.wantCount("t", 5)
-	for i, r := range c.read("t") {
+	c.wantCount("t", 6)
+	for i, r := range c.read("t")[1:] {
 		if string(r.Value) != fmt.Sprint(i) {
 			t.Errorf("record %d is %s", i, r.Value)
 		}

@@ -341,8 +341,7 @@ func (p *produceCall) prepareWrites(ctx context.Context, topics []topicWrites) (
 			w.topic, w.target = name, t
 			w.err = cmp.Or(err, w.err)
 			if w.err == nil {
-				w.place.MayOvertake = p.conn.library.overtakes && t.Partitions.Count == 0 &&
-					p.request.TransactionID == nil
+				w.place.MayOvertake = p.conn.library.overtakes && p.request.TransactionID == nil
 				w.err = cmp.Or(checkNumber(t, w.response.Partition), p.conn.checkSequence(w))
 			}
 			if w.err == nil && p.mayMove(w) {

@@ -16,7 +16,7 @@ import (
 var (
 	errAfterFailure = fmt.Errorf("an earlier batch for this partition has failed: send the batches again in order: %w",
 		storage.ErrUnavailable)
-	errUnproven = fmt.Errorf("the previous batch for this elastic topic used another connection: "+
+	errUnproven = fmt.Errorf("the previous batch for this partition used another connection: "+
 		"send this one again, to keep their order: %w", storage.ErrUnavailable)
 	errAfterRefusal = Fail(kerr.OutOfOrderSequenceNumber,
 		"the previous batch for this partition was refused: reuse its sequence, or start a new epoch")

@@ -1,7 +1,8 @@
 package pipeline
 
-// MaxGaps limits the memory of Gaps.
-const MaxGaps = 1024
+// MaxGaps limits the memory of Gaps to about 2 MiB. Half of it must exceed the partitions that a
+// producer writes through one broker, because each of them is unproven on a new connection.
+const MaxGaps = 16 << 10
 
 // sequenceMask is the highest sequence. The next one is 0.
 const sequenceMask = 1<<31 - 1
@@ -19,8 +20,8 @@ type Batch struct {
 	Stream
 	Epoch             int16
 	Sequence, Records int32
-	// MayOvertake means that its predecessor can be in flight to another broker, and that no
-	// primary would notice.
+	// MayOvertake means that its predecessor can be in flight to another broker. A primary notices
+	// that only in a partition that already knows the producer.
 	MayOvertake bool
 }
 
