@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
@@ -335,7 +336,7 @@ func TestTopicBecomesElasticBetweenTransactions(t *testing.T) {
 	runWithBothProtocols(t, func(t *testing.T, c *cluster, protocol kgo.Opt, _ bool) {
 		convert := func(partitions int32) error {
 			_, err := c.native.Admin().UpdateTopic(t.Context(),
-				&v1.UpdateTopicRequest{Name: "out", KafkaPartitions: &partitions})
+				&v1.UpdateTopicRequest{Name: "out", KafkaPartitions: &partitions, Accept: []string{"moved-keys"}})
 			return err
 		}
 		check(t, convert(5))
@@ -355,24 +356,19 @@ func TestTopicBecomesElasticBetweenTransactions(t *testing.T) {
 	})
 }
 
-func TestOnlyTheEndOfAChangelogWaits(t *testing.T) {
+func TestEndWaitsForTransactionsWithOffsets(t *testing.T) {
+	inv.Covers(t, "INV-X6")
 	t.Parallel()
 	c := start(t, testcluster.New(t, 1))
-	p := c.connectTransactor("x")
-	check(t, p.create("in", 1))
-	check(t, p.create("state", 1, "cleanup.policy=compact"))
-	check(t, p.create("a-changelog", 1))
-	for topic, value := range map[string]string{"declared": "true", "no-changelog": "false"} {
+	p, sink := c.connectTransactor("x"), c.connectTransactor("sink")
+	for _, topic := range []string{"in", "state", "a-changelog", "out"} {
 		check(t, p.create(topic, 1))
-		testcluster.Call(t, c.native.Admin().UpdateTopic,
-			&v1.UpdateTopicRequest{Name: topic, Overrides: map[string]string{"transaction.changelog": value}})
 	}
-	p.begin(numbered("in", 0), numbered("state", 0), numbered("a-changelog", 0), numbered("declared", 0),
-		numbered("no-changelog", 0))
+	p.begin(numbered("state", 0), numbered("a-changelog", 0))
 	check(t, p.addOffset(0, "", -1))
+	sink.begin(numbered("out", 0))
 	for topic, want := range map[string]error{
-		"in": nil, "state": nil, "no-changelog": nil,
-		"a-changelog": kerr.LeaderNotAvailable, "declared": kerr.LeaderNotAvailable,
+		"in": nil, "out": nil, "a-changelog": kerr.LeaderNotAvailable, "state": kerr.LeaderNotAvailable,
 	} {
 		res := c.dial(0).call(&kmsg.ListOffsetsRequest{Version: 5, Topics: []kmsg.ListOffsetsRequestTopic{
 			{Topic: topic, Partitions: []kmsg.ListOffsetsRequestTopicPartition{{Timestamp: latest}}},
@@ -380,7 +376,7 @@ func TestOnlyTheEndOfAChangelogWaits(t *testing.T) {
 		wantError(t, kerr.ErrorForCode(res.(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0].ErrorCode), want)
 	}
 	check(t, p.end(kgo.TryCommit))
-	if end := c.findOffset("a-changelog", 0, latest); end != 1 {
-		t.Errorf("the changelog ends at %d", end)
+	if end := c.findOffset("state", 0, latest); end != 1 {
+		t.Errorf("the state ends at %d, want 1", end)
 	}
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/policy/override"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
@@ -70,7 +69,7 @@ func (s *Server) listOffsets(
 func (s *Server) prepareLookups(
 	ctx context.Context, c *Call, req *kmsg.ListOffsetsRequest, res *kmsg.ListOffsetsResponse,
 ) (lookups []*lookup) {
-	waiting, cancel := context.WithTimeout(ctx, changelogWait)
+	waiting, cancel := context.WithTimeout(ctx, writersWait)
 	defer cancel()
 	for _, topic := range req.Topics {
 		actions := access.ToSeeTopic
@@ -82,8 +81,8 @@ func (s *Server) prepareLookups(
 			t, err = s.ReadTopic(ctx, topic.Topic)
 		}
 		var pending []*transaction.Record
-		if err == nil && req.IsolationLevel == 0 && isChangelog(t) {
-			if pending, err = s.awaitChangelog(ctx, waiting, t, topic.Partitions); err == nil {
+		if err == nil && req.IsolationLevel == 0 && t.Transactions.Has(topicconfig.Output) {
+			if pending, err = s.awaitWriters(ctx, waiting, t, topic.Partitions); err == nil {
 				t, err = s.ReadTopic(ctx, topic.Topic)
 			}
 		}
@@ -95,7 +94,7 @@ func (s *Server) prepareLookups(
 			l := &lookup{topic.Topic, t, p.Timestamp, &entries[i], err}
 			lookups = append(lookups, l)
 			if err == nil && p.Timestamp == latest && len(pending) > 0 &&
-				slices.ContainsFunc(pending, transaction.OnChangelog(t.UID, p.Partition)) {
+				slices.ContainsFunc(pending, selectWriters(t, p.Partition)) {
 				l.err = kerr.LeaderNotAvailable
 			}
 		}
@@ -103,19 +102,21 @@ func (s *Server) prepareLookups(
 	return lookups
 }
 
-// changelogWait is how long a request waits for the transactions that write to a changelog.
-const changelogWait = 2 * time.Second
+// writersWait is how long a request waits for the transactions that write to its partitions.
+const writersWait = 2 * time.Second
 
-// isChangelog reports whether applications restore exactly-once state from a topic. Other topics
-// must not wait, even compacted ones, because lag monitors and new consumers make the same call.
-func isChangelog(t *metadata.Topic) bool {
-	isOfStreams := strings.HasSuffix(t.Name, "-changelog")
-	return t.Transactions.Has(topicconfig.Output) && t.Overrides.Declared.Bool(override.NameChangelog, isOfStreams)
+// selectWriters returns the transactions that the ends of some partitions wait for. Lag monitors
+// and new consumers make the same call, so only a changelog of Streams waits for all commits.
+func selectWriters(t *metadata.Topic, partitions ...int32) transaction.Barrier {
+	if strings.HasSuffix(t.Name, "-changelog") {
+		return transaction.OnChangelog(t.UID, partitions...)
+	}
+	return transaction.OnState(t.UID, partitions...)
 }
 
-// awaitChangelog waits, until waiting ends, for the transactions that the ends of some partitions
+// awaitWriters waits, until waiting ends, for the transactions that the ends of some partitions
 // must include (INV-X6). It then returns those that are pending.
-func (s *Server) awaitChangelog(
+func (s *Server) awaitWriters(
 	ctx, waiting context.Context, t *metadata.Topic, requested []kmsg.ListOffsetsRequestTopicPartition,
 ) ([]*transaction.Record, error) {
 	var numbers []int32
@@ -124,7 +125,7 @@ func (s *Server) awaitChangelog(
 			numbers = append(numbers, p.Partition)
 		}
 	}
-	coordinator, writers := s.deps.Transactions.Coordinator, transaction.OnChangelog(t.UID, numbers...)
+	coordinator, writers := s.deps.Transactions.Coordinator, selectWriters(t, numbers...)
 	if len(numbers) == 0 || coordinator.Await(waiting, writers) == nil {
 		return nil, nil
 	}

@@ -33,13 +33,22 @@ func OnSlices(topic storage.TopicUID, name string, gained []frontier.Position) B
 	}
 }
 
-// OnChangelog selects the writers of some partitions that can still commit. Kafka Streams restores
-// its state up to their ends before it asks for its position (INV-X6).
+// OnState selects the writers of some partitions that carry positions. An application can restore
+// its state up to the ends of any partitions before it asks for its position (INV-X6).
+func OnState(topic storage.TopicUID, partitions ...int32) Barrier {
+	return func(r *Record) bool { return r.writesTo(topic, partitions) && len(r.Positions) > 0 }
+}
+
+// OnChangelog is OnState, and also selects the writers that are committing without positions.
 func OnChangelog(topic storage.TopicUID, partitions ...int32) Barrier {
 	return func(r *Record) bool {
-		t := r.FindTarget(topic)
-		return t != nil && t.reachesAny(partitions) && (len(r.Positions) > 0 || r.State == Committing)
+		return r.writesTo(topic, partitions) && (len(r.Positions) > 0 || r.State == Committing)
 	}
+}
+
+func (r *Record) writesTo(topic storage.TopicUID, partitions []int32) bool {
+	t := r.FindTarget(topic)
+	return t != nil && t.reachesAny(partitions)
 }
 
 // ListPending returns the unfinished transactions that a barrier selects, by a linearizable read.

@@ -35,10 +35,6 @@ const (
 	// NameKeyIndex replaces the policy's key_index. Kafka has no such setting.
 	NameKeyIndex = "key.index"
 
-	// NameChangelog says whether applications restore exactly-once state from the topic, so that
-	// its end offsets must wait for transactions. Kafka has no such setting.
-	NameChangelog = "transaction.changelog"
-
 	// NameCleanupText is a tool's own spelling of NameCleanup, such as "delete,compact".
 	NameCleanupText = "cleanup.policy.text"
 )
@@ -137,7 +133,11 @@ var applied = []Setting{
 	},
 	{Name: NameReplicas, Type: Int, Scope: Native, minimum: 1},
 	{Name: NameKeyIndex, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
-	{Name: NameChangelog, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
+	// Topics can have stored this one, and the metadata shards must still refuse invalid values.
+	{
+		Name: "transaction.changelog", Type: Boolean, Scope: Native, IsInert: true, values: booleans,
+		level: storage.LevelKafka44Settings,
+	},
 }
 
 // inert lists the settings that are only stored, with Kafka's lowest values. The defaults are

@@ -50,10 +50,8 @@ func addSettingRows(d *v1.DescribeTopicResponse, row func(...any)) {
 		}
 		row(s.GetName(), s.GetValue(), source)
 	}
-	for _, name := range []string{override.NameKeyIndex, override.NameChangelog} { // Kafka has neither
-		if value := t.GetOverrides()[name]; value != "" {
-			row(name, value, "topic")
-		}
+	if value := t.GetOverrides()[override.NameKeyIndex]; value != "" { // Kafka has no such setting
+		row(override.NameKeyIndex, value, "topic")
 	}
 	replicas := fmt.Sprintf("Replicas: %d, from the policy %s", d.GetKafka().GetReplicas(), t.GetPolicy())
 	if declared := t.GetOverrides()[override.NameReplicas]; declared != "" {
