@@ -1,6 +1,7 @@
 package tiering
 
 import (
+	"math"
 	"slices"
 	"time"
 
@@ -40,9 +41,19 @@ type Policy struct {
 	TombstoneRetention Limit[time.Duration]
 	// SetsTombstones means that TombstoneRetention was chosen, even if it is off.
 	SetsTombstones bool
+	// KnownUntil, if not 0, is when the settings were last known to keep enough, as those of a
+	// mirror are. Only what was due then may be removed.
+	KnownUntil storage.Time
 	// Bucket and StorageClass select the upload destination. The plan does not depend on them.
 	Bucket, StorageClass string
 }
+
+// KnownInterval is how often a plan that waits for a later Policy.KnownUntil is made again. Nothing
+// announces that time.
+const KnownInterval = 30 * time.Second
+
+// IsKnownAt reports whether the settings may remove what became due at a time.
+func (p *Policy) IsKnownAt(due storage.Time) bool { return p.KnownUntil == 0 || due <= p.KnownUntil }
 
 // Segment is the planner's view of a segment.
 type Segment struct {
@@ -188,6 +199,7 @@ func NewPlan(in Input) Plan {
 		}
 	}
 	slices.SortStableFunc(p.live, func(a, b segmentRef) int { return p.compareAge(a, b) })
+	p.discountNewBytes()
 	p.planExpiry()
 	p.planUploads()
 	p.planEvictions()
@@ -250,6 +262,28 @@ func (p *planner) hasElapsed(t storage.Time, d time.Duration) bool {
 // inRestoreGrace reports whether a segment was restored less than RestoreGrace ago.
 func (p *planner) inRestoreGrace(s *Segment) bool {
 	return s.Restored > 0 && !p.hasElapsed(s.Restored, RestoreGrace)
+}
+
+// isKnownAt is Policy.IsKnownAt, and keeps Plan.Next complete.
+func (p *planner) isKnownAt(due storage.Time) bool {
+	isKnown := p.in.Policy.IsKnownAt(due)
+	if !isKnown {
+		p.next = min(p.next, p.in.Now.Add(storage.Time(KnownInterval)))
+	}
+	return isKnown
+}
+
+// discountNewBytes keeps the segments after Policy.KnownUntil from displacing older ones.
+func (p *planner) discountNewBytes() {
+	limit := &p.in.Policy.RetentionBytes
+	if !limit.On {
+		return
+	}
+	for _, l := range p.live {
+		if !p.isKnownAt(max(l.s.SealTime, l.s.Folded.NewestSeal)) {
+			limit.Value += min(l.s.Bytes, math.MaxUint64-limit.Value)
+		}
+	}
 }
 
 // planExpiry advances range start offsets over a prefix of whole sealed segments, never over an
@@ -345,7 +379,11 @@ func (p *planner) planExpiry() {
 
 func (p *planner) isTooOld(s *Segment) bool {
 	age := p.in.Policy.RetentionAge
-	return age.On && p.hasElapsed(p.findAgeStart(s), age.Value)
+	if !age.On {
+		return false
+	}
+	start := p.findAgeStart(s)
+	return p.hasElapsed(start, age.Value) && p.isKnownAt(start.Add(storage.Time(age.Value)))
 }
 
 // skipEmpty advances front[r] past empty and deleted segments.

@@ -47,7 +47,7 @@ test("a mirror shows its lag and stops, and offers writes once it is promoted", 
     /^2 h/,
     "No",
   ]);
-  await expect(page.getByRole("alert")).toHaveText(/Partition 2 has stopped: .*offset 6000.*--accept-gap mirrored/);
+  await expect(page.getByRole("alert")).toHaveText(/Partition 2 has stopped: .*offset 6000.*accept-gap mirrored/);
   await ui.inspect("topic-mirror");
 
   await page.getByRole("link", { name: "Records", exact: true }).click();

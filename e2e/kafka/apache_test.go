@@ -51,7 +51,10 @@ func startMirrorSource(t testing.TB) (source *cluster, properties string) {
 		log.cleaner.dedupe.buffer.size=8000000 transaction.max.timeout.ms=3600000`}.start(t)
 	a, _ := source.connectAdmin()
 	check(t, alterPasswords(t, a.k, nil, upsert("mirror", sourcePassword, 2)))
-	acls := []string{"mirror READ TOPIC *", "mirror DESCRIBE_CONFIGS TOPIC *", "mirror DESCRIBE GROUP *"}
+	acls := []string{
+		"mirror READ TOPIC *", "mirror DESCRIBE_CONFIGS TOPIC *", "mirror DESCRIBE GROUP *",
+		"mirror DESCRIBE CLUSTER",
+	}
 	check(t, a.createACLs(acls...))
 	// The broker applies metadata in order, so it then has the password too.
 	testwait.Until(t, "the broker has the ACLs", func() bool { return len(a.listACLs(anyACL())) == len(acls) })

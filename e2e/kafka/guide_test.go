@@ -157,7 +157,7 @@ func TestMigrationGuide(t *testing.T) {
 	latecomers, lastCheck := g.take("move-group"), g.take("--dry-run")
 	g.run(lastCheck, 8, "move-group billing", "append-late payments", "2 obstacles")
 	g.run(latecomers, 0)
-	g.run(lastCheck, 0, "can be turned off")
+	g.run(lastCheck, 0, "No obstacle was found")
 	ledger{}.add(own...).wantEqual(t, c.poll(c.connect(append(group, withKey(key))...), len(own)))
 	c.wantNumbered("payments", 15)
 	theirs := source.poll(source.connect(kgo.ConsumeTopics("payments")), 1)[0]

@@ -74,7 +74,7 @@ func TestApplicationsMoveFromKafkaWithTheirOffsets(t *testing.T) {
 	lagging.process(source, "in", 10)
 
 	p.wantOutput("INCREMENTING", 0, "mirror", "run", "--from", properties, "--topics", "*", "--plan")
-	copier := p.launchCopier(properties, "--accept-gap", "*-repartition")
+	copier := p.launchCopier(properties)
 	copier.await(t, "all topics have mirrors", func() error {
 		for _, topic := range append([]string{"in"}, p.outputs...) {
 			if p.findMirror(topic) == nil {

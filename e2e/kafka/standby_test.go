@@ -90,12 +90,13 @@ func TestMirrorStopsAtRecordsThatTheSourceHasDeleted(t *testing.T) {
 
 	copier := s.launchCopier(s.properties)
 	copier.await(t, "the partition stops", func() error {
-		return wantSubstring(s.findMirror("t").GetPartitions()[0].GetReport().GetStopText(), "--accept-gap")
+		return wantSubstring(s.findMirror("t").GetPartitions()[0].GetReport().GetStopText(), "mirror accept-gap")
 	})
 	copier.kill()
 	s.wantCount("t", 100)
 
-	s.catchUp("--accept-gap", "t")
+	s.run(0, "mirror", "accept-gap", "t", "--yes")
+	s.catchUp()
 	s.wantCopyOf(s.source, "t", 2)
 }
 

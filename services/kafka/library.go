@@ -60,9 +60,9 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 		}
 	case name == mirror.SoftwareName: // the copier of a mirror
 		return library{
-			codecs:          records.AllCodecs,
-			readsAppendTime: true,
-			adoptsTopicIDs:  true,
+			codecs:             records.AllCodecs,
+			readsAppendTime:    true,
+			adoptsTopicIDs:     true,
 			wantsElasticMarked: true,
 		}
 	case req.Version == 0: // as kafka-go's Reader asks, without a name

@@ -148,7 +148,7 @@ copiers: []
 #    groups: ["*"] # the groups whose offsets are copied; [] copies none
 #    policy: default # of new mirrors
 #    rate: 50MiB # per second; default: no limit
-#    extraArgs: [] # such as [--accept-gap, orders]
+#    extraArgs: [] # such as [--delete-groups]
 #    extraVolumes: [] # such as the source's certificates
 #    extraVolumeMounts: []
 #    resources: {} # default: 256Mi of memory as request and limit, and a request of 100m of CPU

@@ -24,7 +24,7 @@ func TestEveryCheckNamesATopicThatIsNotCopied(t *testing.T) {
 		s.expect(0, "topic create x-taken")
 		s.catchUp(0, "--topics x-used")
 		s.expect(0, "topic delete x-used --yes")
-		causes := []string{"x-new", "is elastic", "not a mirror has this name", "--reuse-offsets"}
+		causes := []string{"x-new", "is elastic", "not a mirror has this name", "mirror recopy"}
 		s.catchUp(0, "--topics * --dry-run", causes...)
 		s.catchUp(0, "--topics x-new --dry-run --policy missing", "skip", "missing")
 		s.expect(0, "mirror status"+s.from, append(causes, "4 obstacles")...)
@@ -37,7 +37,7 @@ func TestEveryCheckNamesATopicThatIsNotCopied(t *testing.T) {
 		s.expect(0, "mirror status --compare"+selected)
 		s.expect(0, "mirror promote --dry-run"+selected, "can be promoted")
 		s.expect(0, "mirror promote"+selected, "promoted topic t")
-		s.expect(0, "mirror promote --dry-run"+selected, "the source can be turned off")
+		s.expect(0, "mirror promote --dry-run"+selected, "No obstacle was found")
 		s.expect(0, "mirror status x-new", "copying")
 		s.expect(8, "mirror promote --dry-run --topics misspelled"+s.from, "check --topics")
 
@@ -176,8 +176,32 @@ func TestTimestampsOutOfRangeAreClamped(t *testing.T) {
 	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
 		k.change(func(state *fakeState) { state.millis = []int64{-5, 2, 1_700_000_000_000_000} })
 		s.catchUp(0, "", "timestamps are clamped")
+		s.catchUp(0, "") // the next copier's report must keep that
 		s.expect(0, "mirror status --compare"+s.from, "3 equal")
-		s.expect(0, "mirror promote t --groups="+s.from)
+		s.expect(8, "mirror promote t --dry-run --groups="+s.from, "clamped")
+		s.expect(2, "mirror promote t --groups="+s.from, "clamped", "nothing was promoted")
+		s.expect(0, "mirror promote t --yes --groups="+s.from)
+		k.change(func(state *fakeState) { state.millis = append(state.millis, -5) })
+		s.expect(7, "mirror append-late t --yes"+s.from, "appended 1 late record", "clamped")
+	})
+}
+
+func TestPromotionAsksIfTheSourceMayHideGroups(t *testing.T) {
+	inv.Covers(t, "INV-B30")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["visible"] = 1 })
+		s.catchUp(0, "")
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+			if described, ok := res.(*kmsg.DescribeClusterResponse); ok {
+				described.ClusterAuthorizedOperations = 0
+			}
+		})
+		s.expect(2, "mirror promote t"+s.from, "DESCRIBE on the cluster", "nothing was promoted")
+		s.expect(0, "mirror promote t --yes"+s.from)
+		s.expect(0, "mirror status -o json"+s.from, `"noObstacleFound": false`)
+		s.expect(0, "mirror status -o json --groups="+s.from, `"noObstacleFound": true`)
+		k.intercept(nil)
+		s.expect(0, "mirror status -o json"+s.from, `"noObstacleFound": true`)
 	})
 }
 

@@ -111,12 +111,20 @@ func TestCopierStopsAtRecordsThatTheSourceHasDeleted(t *testing.T) {
 		source.Sleep(6 * time.Minute) // it would copy the start by now
 		stop()
 		status := target.RunCommand(source.ctx, "mirror", "status")
-		if !strings.Contains(status.Stdout, "--accept-gap t") {
+		if !strings.Contains(status.Stdout, "mirror accept-gap t") {
 			source.t.Errorf("the status is %+v", status)
 		}
 		target.requireSameRecords(target.fetchAll(1), kept)
-		target.expect(0, run+" --accept-gap t")
+		stop = target.startCopier(from)
+		target.expect(2, "mirror accept-gap t", "t/0 lacks the offsets 10 to 14")
+		target.expect(0, "mirror accept-gap t --yes")
+		source.Sleep(20 * time.Second)
+		stop()
 		target.requireSameRecords(target.fetchFrom(0, 15), source.fetchAll(1))
+
+		source.sendWithKafka(numbered(20, 30, 1))
+		source.trimBefore(25)
+		target.expect(7, run, "before offset 25")
 	})
 }
 

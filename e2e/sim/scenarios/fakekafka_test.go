@@ -131,12 +131,15 @@ func (k *fakeKafka) respond(req kmsg.Request) kmsg.Response {
 			for key, version := range map[kmsg.Key]int16{
 				kmsg.ApiVersions: req.GetVersion(), kmsg.Metadata: 12, kmsg.DescribeConfigs: 4, kmsg.ListOffsets: 7,
 				kmsg.Fetch: 12, kmsg.ListGroups: 4, kmsg.FindCoordinator: 3, kmsg.OffsetFetch: 8,
+				kmsg.DescribeCluster: 0,
 			} {
 				res.ApiKeys = append(res.ApiKeys,
 					kmsg.ApiVersionsResponseApiKey{ApiKey: key.Int16(), MaxVersion: version})
 			}
 		case *kmsg.MetadataResponse:
 			k.describe(s, res)
+		case *kmsg.DescribeClusterResponse:
+			res.ClusterAuthorizedOperations = 1 << kmsg.ACLOperationDescribe
 		case *kmsg.DescribeConfigsResponse:
 			found := kmsg.DescribeConfigsResponseResource{ResourceName: topic}
 			for name, value := range s.settings {

@@ -1,6 +1,7 @@
 package scenarios
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -12,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 func TestGroupFollowsAfterThePromotion(t *testing.T) {
@@ -133,7 +136,72 @@ func TestLateRecordsAreAppendedUnchangedAndOnce(t *testing.T) {
 		s.expect(5, appendLate, "has no partition 2")
 		s.setPartitions(4)
 		s.expect(0, appendLate, "appended 1 late record")
-		s.expect(0, "mirror promote t --dry-run --groups="+s.from, "can be turned off")
+		s.expect(0, "mirror promote t --dry-run --groups="+s.from, "No obstacle was found")
+	})
+}
+
+// The fake returns one record at a time, and the interrupted batch had three.
+func TestInterruptedLateBatchIsRepeatedWhole(t *testing.T) {
+	inv.Covers(t, "INV-B32")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t --groups="+s.from)
+		k.change(func(state *fakeState) { state.millis = append(state.millis, 4, 5, 6, 7) })
+		m := s.open()
+		appendUpTo := func(ctx context.Context, end storage.Offset) error {
+			var b batch.SparseBuilder
+			for offset := storage.Offset(3); offset < end; offset++ {
+				s.must(b.AddCopied(&batch.Record{Value: []byte("late")}, 0, offset))
+			}
+			data, err := b.Build(nil, batch.SparseOptions{Base: 3, End: storage.End(end)})
+			s.must(err)
+			_, err = s.Client.Mirrors().AppendLateBatch(ctx,
+				&v1.AppendLateBatchRequest{Topic: topic, Uid: m.uid, Batch: data})
+			return err
+		}
+		s.setAllFull(true)
+		if appendUpTo(s.within(time.Minute), 6) == nil || m.describe().GetLateClaimOffsets()[0] != 6 {
+			s.t.Fatalf("got the mirror %v, want an open claim", m.describe())
+		}
+		s.setAllFull(false)
+		s.Sleep(time.Minute)
+		s.requireReason(appendUpTo(s.ctx, 4), v1.Reason_CONFLICT)
+		s.expect(0, "mirror append-late t --yes"+s.from, "appended 4 late records")
+		s.requireRecordsAt(0, 1, 2, 3, 4, 5, 6)
+	})
+}
+
+func TestLateRecordsOfATableNeedConsent(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t --groups="+s.from)
+		appendLate := "mirror append-late t --yes" + s.from
+		for _, setting := range []string{"key_index", "compaction"} {
+			k.change(func(state *fakeState) { state.millis = append(state.millis, 4) })
+			s.expect(0, "topic override t --yes "+setting+"=on")
+			s.expect(5, appendLate, "appended 0 late records", "--accept older-values")
+			s.expect(0, appendLate+" --accept older-values", "appended 1 late record")
+			s.expect(0, "topic override t --yes "+setting+"=off")
+		}
+	})
+}
+
+func TestFailoverReportsAFailedRewind(t *testing.T) {
+	inv.Covers(t, "INV-B33")
+	simulateStandby(t, func(s *standby) {
+		s.source.commitOffset(4, "g")
+		s.catchUp(0, "")
+		m := s.open()
+		call(s.fixture, s.Client.Mirrors().CopyGroups, &v1.CopyGroupsRequest{
+			Topic: topic, Uid: m.uid, Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: 10}}}},
+		})
+		members := &team{fixture: s.fixture} // they have nothing to commit
+		leave := members.add()
+		members.awaitMembers(1)
+		const failOver = "mirror promote t --source-lost --yes"
+		s.expect(7, failOver, "promoted topic t", "not all groups are rewound")
+		leave()
+		s.expect(0, failOver, "rewound group g")
 	})
 }
 

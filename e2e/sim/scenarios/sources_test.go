@@ -9,9 +9,11 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 func (f *fixture) requireRecordsAt(want ...int64) {
@@ -39,20 +41,35 @@ func TestRecordThatCannotBeStoredIsSkippedOnlyWithConsent(t *testing.T) {
 	})
 }
 
-func TestAcceptedLossOfTombstonesIsLogged(t *testing.T) {
+func TestLossOfTombstonesIsAcceptedOnce(t *testing.T) {
 	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
-		const note = "continues at offset 3 although it may lack tombstones"
 		k.change(func(state *fakeState) {
 			state.settings = map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "20000"}
 		})
-		if out := s.catchUp(0, "--accept-gap t"); strings.Contains(out, "tombstones") {
-			s.t.Errorf("got:\n%s\nwant it without %q", out, "tombstones")
+		s.catchUp(0, "")
+		for range 2 {
+			s.expect(3, "mirror accept-gap t --yes", "no partition has stopped")
+			k.change(func(state *fakeState) { state.millis = append(state.millis, 4, 5) })
+			s.Sleep(30 * time.Second)
+			s.catchUp(7, "", "may have missed tombstones")
+			s.expect(0, "mirror accept-gap t --yes", "t/0 may lack tombstones")
+			s.catchUp(0, "")
 		}
-		k.change(func(state *fakeState) { state.millis = append(state.millis, 4, 5) })
-		s.Sleep(30 * time.Second)
-		s.catchUp(7, "", "may have missed tombstones")
-		if out := s.catchUp(0, "--accept-gap t", note); strings.Count(out, "tombstones") != 1 {
-			s.t.Errorf("got %+v, want one note on tombstones", out)
+	})
+}
+
+func TestOnlyARepartitionTopicWithoutRetentionFollowsItsPurges(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		for name, c := range map[string]struct {
+			retention string
+			code      int
+		}{"a-repartition": {"-1", 0}, "b-repartition": {"86400000", 7}, "other": {"-1", 7}} {
+			s.source.expect(0, "topic create --kafka-partitions 1 --override retention.ms="+c.retention+" "+name)
+			s.catchUp(0, "--topics "+name)
+			s.source.sendWithKafka([]*kgo.Record{{Topic: name, Value: []byte("v")}})
+			call(s.source, s.source.admin().TrimTopic,
+				&v1.TrimTopicRequest{Topic: name, All: true, BucketOptional: true})
+			s.catchUp(c.code, "--topics "+name)
 		}
 	})
 }
@@ -63,12 +80,14 @@ func TestGapIsNotCrossedIntoAnotherTopic(t *testing.T) {
 	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
 		s.catchUp(0, "")
 		k.change(func(state *fakeState) { state.start, state.millis = 50, make([]int64, 50) })
+		s.catchUp(7, "")
+		s.expect(0, "mirror accept-gap t --yes")
 		k.intercept(func(req kmsg.Request, _ kmsg.Response) {
 			if req.Key() == kmsg.ListOffsets.Int16() {
 				k.change(func(state *fakeState) { state.topicID = [16]byte{2} })
 			}
 		})
-		s.catchUp(7, "--accept-gap t", "another cluster ID or topic ID")
+		s.catchUp(7, "", "another cluster ID or topic ID")
 		if end := s.findOffset(0, latest); end != 3 {
 			s.t.Errorf("the mirror ends at %d", end)
 		}

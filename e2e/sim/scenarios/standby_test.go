@@ -152,6 +152,28 @@ func TestCopierFollowsOnlySettingsThatKeepMore(t *testing.T) {
 	})
 }
 
+func TestMirrorExpiresAsOfTheLastReadingOfItsSource(t *testing.T) {
+	inv.Covers(t, "INV-B35")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		retain := func(millis string) {
+			k.change(func(state *fakeState) {
+				state.settings = map[string]string{"cleanup.policy": "delete", "retention.ms": millis}
+			})
+		}
+		retain("120000")
+		s.catchUp(0, "")
+		s.roll()
+		retain("420000") // while no copier runs
+		s.Sleep(4 * time.Minute)
+		s.requireStart(0)
+		defer s.startCopier(s.properties)()
+		s.Sleep(2 * time.Minute)
+		s.requireStart(0)
+		s.Sleep(4 * time.Minute)
+		s.requireStart(3)
+	})
+}
+
 func TestMirrorStopsCompactingWithItsSource(t *testing.T) {
 	inv.Covers(t, "INV-B35")
 	skipIfShort(t)
@@ -229,13 +251,16 @@ func (k *fakeKafka) poseAsMalachi(code *kerr.Error) {
 	})
 }
 
-func TestPromotionNotesASourceThatHidesItsTransactions(t *testing.T) {
+func TestPromotionAsksIfTheSourceHidesItsTransactions(t *testing.T) {
 	for name, code := range map[string]*kerr.Error{"lacks": nil, "refuses": kerr.TopicAuthorizationFailed} {
 		t.Run(name, func(t *testing.T) {
 			simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
 				k.poseAsMalachi(code)
 				s.catchUp(0, "")
-				s.expect(0, "mirror promote t --groups="+s.from, "does not show its open transactions")
+				const obstacle = "does not show its open transactions"
+				s.expect(2, "mirror promote t --groups="+s.from, obstacle, "nothing was promoted")
+				s.expect(0, "mirror promote t --yes --groups="+s.from, obstacle)
+				s.expect(8, "mirror promote t --dry-run --groups="+s.from, obstacle)
 			})
 		})
 	}
@@ -362,7 +387,7 @@ func TestStatusShowsASourceThatGrowsAfterThePromotion(t *testing.T) {
 // A new partition splits a range, so the copied records of partition 0 are in two ranges.
 func TestStatusCountsRecordsThatWereCopiedAfterANewPartition(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
-		s.source.expect(0, "topic update t --kafka-partitions 2 --yes")
+		s.source.expect(0, "topic update t --kafka-partitions 2 --accept moved-keys")
 		s.catchUp(0, "")
 		s.source.sendWithKafka(numbered(10, 20, 1))
 		s.catchUp(0, "")
@@ -421,10 +446,20 @@ func TestMirrorOutlivesItsDeletedSource(t *testing.T) {
 
 func TestDeletedMirrorIsCopiedAgainOnlyWithConsent(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
+		recopy := "mirror recopy t" + s.from
+		s.expect(5, recopy+" --yes", "delete it first")
+		s.expect(3, "mirror recopy missing --yes"+s.from, "shows no topic missing")
 		s.deleteTopic()
-		s.catchUp(7, "", "--reuse-offsets")
-		s.catchUp(0, "--reuse-offsets")
+		s.catchUp(7, "", "malachi mirror recopy")
+		defer s.startCopier(s.properties)()
+		s.expect(2, recopy)
+		s.expect(0, recopy+" --yes", "created mirror t")
+		s.awaitCopy(10)
 		s.requireSameRecords(s.fetchAll(1), s.first)
+
+		s.deleteTopic()
+		s.Sleep(2 * time.Minute)
+		s.expect(3, "mirror status t")
 	})
 }
 
@@ -446,7 +481,8 @@ func TestFailbackAfterTheSourceWasLost(t *testing.T) {
 		back := &standby{fixture: s.source, source: s.fixture, from: " --from " + s.writeProperties()}
 		back.catchUp(7, "", "a topic that is not a mirror has this name")
 		back.deleteTopic()
-		back.catchUp(0, "--reuse-offsets")
+		back.expect(0, "mirror recopy --yes --topics *"+back.from)
+		back.catchUp(0, "")
 		back.expect(0, "mirror status --compare"+back.from, "20 equal, 0 different")
 		back.expect(0, "mirror promote t"+back.from)
 		own := back.sendWithKafka(numbered(30, 31, 1))

@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"fmt"
+	"hash/fnv"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,7 +22,7 @@ type Late struct {
 	End, Claimed int64
 }
 
-const latePrefix = "appended="
+const latePrefix, claimInfix = "appended=", " claimed="
 
 // FindLate returns the state of a partition from a topic's ReportGroup, which may be nil.
 func FindLate(g *group.Group, partition int32, copiedEnd int64) Late {
@@ -35,8 +36,13 @@ func FindLate(g *group.Group, partition int32, copiedEnd int64) Late {
 
 func parseLate(stored group.Offset) (_ Late, ok bool) {
 	text, hasPrefix := strings.CutPrefix(stored.Metadata, latePrefix)
+	text, claim, hasClaim := strings.Cut(text, claimInfix)
 	end, err := strconv.ParseInt(text, 10, 64)
-	return Late{End: end, Claimed: stored.Next}, hasPrefix && err == nil
+	l := Late{End: end, Claimed: stored.Next}
+	if hasClaim && err == nil {
+		l.Claimed, err = strconv.ParseInt(claim, 10, 64)
+	}
+	return l, hasPrefix && err == nil
 }
 
 // HoldsLate reports whether a group, which may be nil, has the Late of any partition.
@@ -47,17 +53,33 @@ func HoldsLate(name string, g *group.Group) bool {
 	})
 }
 
-// ToOffset returns the stored form of l.
-func (l Late) ToOffset(partition int32) group.Offset {
-	return group.Offset{Partition: partition, Next: l.Claimed, Metadata: fmt.Sprint(latePrefix, l.End)}
+// ToOffset returns the stored form of l at a feature level.
+//
+// A conditional change compares only Next, and also succeeds if it finds its own. An open claim
+// therefore has a digest there. Otherwise a delayed claim could replace a later one with the same
+// end, and repeat the records in between.
+func (l Late) ToOffset(partition int32, level storage.Level) group.Offset {
+	stored := group.Offset{Partition: partition, Next: l.Claimed, Metadata: fmt.Sprint(latePrefix, l.End)}
+	if l.Claimed > l.End && level >= storage.LevelMirrorReadings {
+		stored.Metadata += fmt.Sprint(claimInfix, l.Claimed)
+		digest := fnv.New64a()
+		digest.Write([]byte(stored.Metadata))
+		stored.Next = int64(digest.Sum64()>>2 | 1<<62) // above all offsets
+	}
+	return stored
 }
 
 // Claim returns the state to store before a batch with these source offsets is appended. Only the
-// records before its Claimed may be appended. Errors: storage.ErrConflict.
+// records before its Claimed may be appended. A batch must cover an open claim, whose records may
+// all be stored already. Errors: storage.ErrConflict.
 func (l Late) Claim(from, to int64) (Late, error) {
 	if from != l.End {
 		return l, fmt.Errorf("the next late record is at offset %d of the source, not at %d: %w", l.End, from,
 			storage.ErrConflict)
+	}
+	if to < l.Claimed {
+		return l, fmt.Errorf("an interrupted append may have stored the source's records before offset %d, so the "+
+			"batch must reach that offset: %w", l.Claimed, storage.ErrConflict)
 	}
 	if l.Claimed > l.End {
 		to = min(to, l.Claimed)

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/testutil/testseed"
+	"github.com/malachilog/malachi/storage"
 )
 
 // lateCall is a call of AppendLateBatch that has taken some of its steps.
@@ -18,7 +19,8 @@ type lateCall struct {
 	claim    Late
 }
 
-// Three calls race, and can fail after any step, while the source grows.
+// Three calls race, and can fail after any step, while the source grows and returns batches of any
+// length.
 func TestLateRecordsAreAppendedOnceThroughCrashes(t *testing.T) {
 	inv.Covers(t, "INV-B32")
 	rng, total := rand.New(rand.NewPCG(testseed.For(t), 0)), int64(0)
@@ -28,7 +30,7 @@ func TestLateRecordsAreAppendedOnceThroughCrashes(t *testing.T) {
 		g := &group.Group{Copied: true, Offsets: group.Offsets{{Partition: 1}}}
 		store := func(replaced int64, l Late) bool {
 			next, err := group.Apply(g, &group.Change{
-				Kind: group.Store, Copies: true, Offsets: group.Offsets{l.ToOffset(0)},
+				Kind: group.Store, Copies: true, Offsets: group.Offsets{l.ToOffset(0, storage.CurrentLevel)},
 				Replaced: group.Offsets{{Next: replaced}},
 			}, nil)
 			g = cmp.Or(next, g)
@@ -41,7 +43,9 @@ func TestLateRecordsAreAppendedOnceThroughCrashes(t *testing.T) {
 			case 0:
 				l := FindLate(g, 0, 0)
 				c.replaced = g.Offsets.Find(0).Next
-				c.claim, _ = l.Claim(l.End, high)
+				var err error
+				c.claim, err = l.Claim(l.End, l.End+1+rng.Int64N(high-l.End))
+				continues = err == nil
 			case 1:
 				continues = store(c.replaced, c.claim)
 			case 2: // the batch's end is its sequence, so the primary stores only a higher one
@@ -50,7 +54,7 @@ func TestLateRecordsAreAppendedOnceThroughCrashes(t *testing.T) {
 				}
 				appended = max(appended, c.claim.Claimed)
 			case 3:
-				store(c.claim.Claimed, c.claim.Confirm())
+				store(c.claim.ToOffset(0, storage.CurrentLevel).Next, c.claim.Confirm())
 				continues = false
 			}
 			c.step++

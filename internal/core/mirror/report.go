@@ -7,6 +7,7 @@ package mirror
 
 import (
 	"fmt"
+	"strconv"
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -40,19 +41,32 @@ type Report struct {
 	StopOffset int64
 	// IsFirstCopy means that the partition has never caught up.
 	IsFirstCopy bool
+	// HasClamped means that the mirror has other timestamps than some of the source's records.
+	HasClamped bool
+	// SettingsRead is when a copier last read settings of the source with which the mirror keeps no
+	// less, by the brokers' clocks. Only the report of partition 0 stores it.
+	SettingsRead storage.Time
 }
 
-// reportFormat takes under 64 bytes, so the reports of partition.Max partitions fit in one group.
+// reportFormat takes under 64 bytes with its marks, so the reports of partition.Max partitions fit
+// in one group.
 const reportFormat = "caught_up=%d stop=%d at=%d"
 
-// firstCopyMark can follow reportFormat.
-const firstCopyMark = " first"
+// These words can follow reportFormat. Version 0.8.0 ignores all but firstCopyMark, which it
+// expects at the end.
+const settingsPrefix, clampedMark, firstCopyMark = "read=", "ts", "first"
 
 // ToOffset returns the stored form of r.
 func (r Report) ToOffset() group.Offset {
 	text := fmt.Sprintf(reportFormat, r.CaughtUp/nanosPerMilli, int32(r.Stop), r.StopOffset)
+	if r.Partition == 0 {
+		text += fmt.Sprintf(" %s%d", settingsPrefix, r.SettingsRead/nanosPerMilli)
+	}
+	if r.HasClamped {
+		text += " " + clampedMark
+	}
 	if r.IsFirstCopy {
-		text += firstCopyMark
+		text += " " + firstCopyMark
 	}
 	return group.Offset{Partition: r.Partition, Next: r.SourceEnd, Metadata: text}
 }
@@ -67,15 +81,38 @@ func FindReport(g *group.Group, partition int32) (_ Report, ok bool) {
 	r := Report{Partition: partition, SourceEnd: stored.Next}
 	_, err := fmt.Sscanf(stored.Metadata, reportFormat, &r.CaughtUp, &r.Stop, &r.StopOffset)
 	r.CaughtUp *= nanosPerMilli
-	r.IsFirstCopy = strings.HasSuffix(stored.Metadata, firstCopyMark)
+	for word := range strings.FieldsSeq(stored.Metadata) {
+		r.HasClamped = r.HasClamped || word == clampedMark
+		r.IsFirstCopy = r.IsFirstCopy || word == firstCopyMark
+		if text, ok := strings.CutPrefix(word, settingsPrefix); ok {
+			r.SettingsRead = parseMillis(text)
+		}
+	}
 	return r, err == nil
+}
+
+// parseMillis returns 0 for a malformed time, with which nothing is deleted or accepted.
+func parseMillis(text string) storage.Time {
+	millis, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return 0
+	}
+	return storage.Time(millis) * nanosPerMilli
+}
+
+// After returns r as it replaces a stored report, which another copier may have made.
+func (r Report) After(previous Report, isReported bool) Report {
+	r.IsFirstCopy = r.IsFirstCopy && (!isReported || previous.IsFirstCopy)
+	r.HasClamped = r.HasClamped || previous.HasClamped
+	r.SettingsRead = max(r.SettingsRead, previous.SettingsRead)
+	return r
 }
 
 // ExplainStop returns why a partition has stopped and what to do, or "" if it has not.
 func ExplainStop(topic string, partition int32, stop v1.MirrorReport_Stop, offset int64) string {
-	copyAgain := fmt.Sprintf("delete the topic and copy it again with --reuse-offsets, or keep it with "+
-		"`malachi mirror promote %s --source-lost`", topic)
-	acceptGap := "to continue without them, run the copier with --accept-gap " + topic
+	copyAgain := fmt.Sprintf("delete the topic and run `malachi mirror recopy %s --from FILE`, or keep it with "+
+		"`malachi mirror promote %[1]s --source-lost`", topic)
+	acceptGap := fmt.Sprintf("to continue without them, run `malachi mirror accept-gap %s`", topic)
 	switch stop {
 	case v1.MirrorReport_STOP_UNSPECIFIED:
 		return ""

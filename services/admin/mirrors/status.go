@@ -3,6 +3,7 @@ package mirrors
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -31,35 +32,59 @@ func now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 // measureAge is never negative, although the time can come from another broker's clock.
 func measureAge(t storage.Time) time.Duration { return time.Duration(max(now()-t, 0)) }
 
-// ReportMirror stores what a copier knows of the source.
+// ReportMirror stores what a copier knows of the source, or the gaps that an operator accepts.
 func (s *Service) ReportMirror(ctx context.Context, req *v1.ReportMirrorRequest) (*v1.ReportMirrorResponse, error) {
 	arrived := now()
 	t, err := s.readCopying(ctx, req.GetTopic(), req.GetUid())
 	if err != nil {
 		return nil, err
 	}
-	if n := len(req.GetReports()); n < 1 || n > t.Partitions.Count {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d reports: want 1 to %d", n, t.Partitions.Count)
+	accepts := len(req.GetAcceptedGaps()) > 0
+	if accepts && len(req.GetReports()) > 0 {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either reports or accepted_gaps")
+	}
+	reports, err := parseReports(t, slices.Concat(req.GetReports(), req.GetAcceptedGaps()), arrived)
+	if err != nil {
+		return nil, err
 	}
 	change, stored := group.Change{Kind: group.Store}, s.findReports(t)
-	for _, r := range req.GetReports() {
+	if accepts {
+		change.Kind = group.Checkpoint
+	}
+	for _, r := range reports {
+		previous, isReported := mirror.FindReport(stored, r.Partition)
+		if accepts {
+			accepted := mirror.FindAcceptance(stored, r.Partition).Extend(r, previous, arrived)
+			change.Offsets = append(change.Offsets, accepted.ToOffset(r.Partition))
+			continue
+		}
+		r.SettingsRead = arrived - storage.Time(max(req.GetSettingsAge().AsDuration(), 0))
+		change.Offsets = append(change.Offsets, r.After(previous, isReported).ToOffset())
+	}
+	if err := s.changeGroup(ctx, t, mirror.ReportGroup, change); err != nil {
+		return nil, err
+	}
+	return &v1.ReportMirrorResponse{}, nil
+}
+
+func parseReports(t *metadata.Topic, sent []*v1.MirrorReport, arrived storage.Time) (all []mirror.Report, _ error) {
+	if n := len(sent); n < 1 || n > t.Partitions.Count {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d reports: want 1 to %d", n, t.Partitions.Count)
+	}
+	for _, r := range sent {
 		lag := storage.Time(r.GetLag().AsDuration())
 		hasPartition := r.GetPartition() >= 0 && int(r.GetPartition()) < t.Partitions.Count
 		if !hasPartition || min(r.GetSourceEndOffset(), r.GetStopOffset(), int64(r.GetStop()), int64(lag)) < 0 {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 				"the report of partition %d names no partition, or has a negative value", r.GetPartition())
 		}
-		previous, isReported := mirror.FindReport(stored, r.GetPartition())
-		hasCaughtUp := isReported && !previous.IsFirstCopy // perhaps through another copier
-		change.Offsets = append(change.Offsets, mirror.Report{
+		all = append(all, mirror.Report{
 			Partition: r.GetPartition(), SourceEnd: r.GetSourceEndOffset(), CaughtUp: max(arrived-lag, 0),
-			Stop: r.GetStop(), StopOffset: r.GetStopOffset(), IsFirstCopy: r.GetFirstCopy() && !hasCaughtUp,
-		}.ToOffset())
+			Stop: r.GetStop(), StopOffset: r.GetStopOffset(), IsFirstCopy: r.GetFirstCopy(),
+			HasClamped: r.GetClampedTimestamps(),
+		})
 	}
-	if err := s.changeGroup(ctx, t, mirror.ReportGroup, change); err != nil {
-		return nil, err
-	}
-	return &v1.ReportMirrorResponse{}, nil
+	return all, nil
 }
 
 // ListMirrors lists mirrors by name.
@@ -137,15 +162,20 @@ func (s *Service) describe(ctx context.Context, t *metadata.Topic, ends wire.End
 		if r, isReported := mirror.FindReport(reports, number); isReported {
 			described.Report = &v1.MirrorReport{
 				Partition: number, SourceEndOffset: r.SourceEnd, Lag: durationpb.New(measureAge(r.CaughtUp)),
-				Stop: r.Stop, StopOffset: r.StopOffset, FirstCopy: r.IsFirstCopy,
+				Stop: r.Stop, StopOffset: r.StopOffset, FirstCopy: r.IsFirstCopy, ClampedTimestamps: r.HasClamped,
 				StopText: mirror.ExplainStop(t.Name, number, r.Stop, r.StopOffset),
 			}
+		}
+		accepted := mirror.FindAcceptance(reports, number)
+		described.AcceptedStartOffset = accepted.Start
+		if accepted.LagTime != 0 {
+			described.AcceptedLagAge = durationpb.New(measureAge(accepted.LagTime))
 		}
 		out.Partitions = append(out.Partitions, described)
 	}
 	if !t.IsMirror() && !t.HasCopiedHead() {
 		out.CopiedEndOffsets = listCopiedEnds(t)
-		out.LateEndOffsets = s.listLateEnds(t, out.CopiedEndOffsets)
+		out.LateEndOffsets, out.LateClaimOffsets = s.listLate(t, out.CopiedEndOffsets)
 		out.SourceLost = hasLostSource(t)
 	}
 	toSeeGroups := access.Need{Actions: []access.Action{access.View, access.Manage}, Name: t.Name}

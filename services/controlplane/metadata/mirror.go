@@ -92,7 +92,7 @@ func (t *Topic) checkMirrorGroup(c *GroupChange, stored *group.Group) GroupResul
 
 // usedOffsetsText refuses a mirror under a name with a floor.
 const usedOffsetsText = "a deleted topic with this name has used Kafka offsets, so a consumer that has kept one " +
-	"could skip records: if there is no such consumer, run the copier with --reuse-offsets"
+	"could skip records: if there is no such consumer, run `malachi mirror recopy TOPIC --from FILE`"
 
 // CheckUnusedOffsets returns storage.ErrConflict if a mirror with this name needs
 // CreateTopic.ReuseOffsets.

@@ -2,6 +2,7 @@ package source
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"runtime"
@@ -208,6 +209,7 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 	w.Records++
 	if r.isClamped {
 		w.Clamped++
+		w.Fetched.HasClamped = true
 	}
 	w.Fetched.End = r.offset + 1
 	// One Kafka batch alone can exceed the limit by far. The next fetch returns it again.
@@ -306,6 +308,24 @@ func BuildUnused(span copier.Span) []Batch {
 	w := writer{builder: new(batch.SparseBuilder), base: span.From}
 	w.flush(span.To)
 	return w.Batches
+}
+
+// Join returns one batch for a span that consecutive batches cover. It fails if the records do not
+// fit in one.
+func Join(batches []Batch, partition int32, span copier.Span) (Batch, error) {
+	w := writer{builder: new(batch.SparseBuilder), base: span.From}
+	var d batch.Decoder
+	for _, b := range batches {
+		h, err := d.Open(b.Data)
+		for r := new(batch.Record); err == nil && d.Next(r) && int64(d.Offset()) < span.To; {
+			err = w.builder.AddCopied(r, partition, d.Offset())
+		}
+		if err = cmp.Or(err, d.Err()); err != nil {
+			return Batch{}, fmt.Errorf("join the offsets %d to %d: %w", span.From, span.To-1, err)
+		}
+		w.codec = cmp.Or(w.codec, h.Codec)
+	}
+	return w.build(span.To)
 }
 
 // Entry describes a record for a comparison.

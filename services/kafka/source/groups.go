@@ -119,6 +119,36 @@ func (c *Client) HasCommits(ctx context.Context, name, topic string, partitions 
 	return len(found) > 0, explain(op, err)
 }
 
+// ShowsAllGroups reports whether the user has DESCRIBE on the cluster. Without it, the source's
+// lists silently omit the groups that the user may not describe.
+func (c *Client) ShowsAllGroups(ctx context.Context) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	const op = "read the user's rights"
+	// Kafka 2.8 has moved this field from Metadata to DescribeCluster.
+	const lastVersionWithRights = 10
+	listing := kmsg.NewPtrMetadataRequest()
+	listing.Topics, listing.IncludeClusterAuthorizedOperations = []kmsg.MetadataRequestTopic{}, true
+	listed, err := listing.RequestWith(ctx, c.kafka)
+	if err != nil {
+		return false, explain(op, err)
+	}
+	rights := listed.AuthorizedOperations
+	if listed.Version > lastVersionWithRights {
+		req := kmsg.NewPtrDescribeClusterRequest()
+		req.IncludeClusterAuthorizedOperations = true
+		res, err := req.RequestWith(ctx, c.kafka)
+		if err == nil {
+			err = kerr.ErrorForCode(res.ErrorCode)
+		}
+		if err != nil {
+			return false, explain(op, err)
+		}
+		rights = res.ClusterAuthorizedOperations
+	}
+	return rights&(1<<kmsg.ACLOperationDescribe) != 0, nil
+}
+
 func (c *Client) listGroups(ctx context.Context) (listed Groups, failure error) {
 	listed = Groups{}
 	var stateless []string // Kafka lists no states before version 2.6

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -26,6 +27,7 @@ type ControlPlane interface {
 	CachedDeleting(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
+	CachedGroup(metadata.GroupID) *group.Group
 	// ObsoleteReason returns why and since when a name is permanently obsolete, or "" if that is
 	// not known.
 	ObsoleteReason(metadata.Name) (why string, since storage.Time)
@@ -84,6 +86,7 @@ func (v *View) Policy(t *metadata.Topic) tiering.Policy {
 		p.Bucket = cmp.Or(v.CachedState().Policy.TieringBucket, v.Bucket, p.Bucket)
 	}
 	p = v.WithDefaults(p)
+	p.KnownUntil = v.findSettingsTime(t)
 	if p.Delay > 0 && (len(t.Compaction.Pending()) > 0 || (p.Compaction && t.WantsPass())) {
 		p.Delay = 0 // an operator is waiting for a pass, which needs the uploads
 	}

@@ -19,9 +19,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// assessment lists everything that keeps a source from being turned off. It starts from the
-// source's topics and groups, so it also finds what was never copied (INV-B30). The plan, the
-// status and the promotion all use it. Making one changes nothing.
+// assessment lists the obstacles to turning a source off, as far as Kafka's protocol shows them. It
+// starts from the source's topics and groups, so it also finds what was never copied (INV-B30). The
+// plan, the status and the promotion all use it. Making one changes nothing.
 type assessment struct {
 	// topics begins with the mirrors, in the caller's order.
 	topics  []*assessedTopic
@@ -47,9 +47,8 @@ type assessedTopic struct {
 // assessor makes an assessment.
 type assessor struct {
 	*clusters
-	// policy and reuseOffsets are those with which mirrors would be created.
-	policy       string
-	reuseOffsets bool
+	// policy is the one with which mirrors would be created.
+	policy string
 	// watches has earlier observations, without which a growing source only seems to be ahead.
 	watches watches
 	// skipsPromoted leaves out promoted topics, whose source may deny access by now.
@@ -87,6 +86,7 @@ func (s assessor) assess(ctx context.Context, mirrors []*v1.Mirror) (*assessment
 	if s.listsNoGroup() {
 		a.general.add(kindHiddenGroup, noGroupNote)
 	}
+	a.fail(&a.general, s.assessRights(ctx, &a.general))
 	began, errs := now(), make([]error, len(a.topics))
 	each.Run(len(a.topics), concurrency, func(i int) {
 		a.topics[i].commits = commits[names[i]]
@@ -101,6 +101,21 @@ func (s assessor) assess(ctx context.Context, mirrors []*v1.Mirror) (*assessment
 	a.fail(&a.general, s.assessSchemas(ctx, &a.general))
 	a.general.add(kindUnchecked, "users, ACLs and quotas are neither copied nor checked")
 	return a, nil
+}
+
+// assessRights finds out whether the source's list of groups can be incomplete.
+func (s assessor) assessRights(ctx context.Context, about *findings) error {
+	if len(s.groups) == 0 {
+		return nil
+	}
+	return s.retrySource(ctx, nil, func(*source.Cluster) error {
+		showsAll, err := s.source.ShowsAllGroups(ctx)
+		if err == nil && !showsAll {
+			about.add(kindUnverifiable, "the source hides the groups that this user may not describe: give it "+
+				"DESCRIBE on the cluster, or `--cluster view` in Malachi")
+		}
+		return err
+	})
 }
 
 // fail records the error of a check, unless it is nil.
@@ -118,7 +133,8 @@ func (a *assessment) listFindings() (all []finding) {
 	return append(all, a.general.list...)
 }
 
-func (a *assessment) canTurnOffSource() bool {
+// hasFoundNoObstacle also requires that all mirrors are promoted.
+func (a *assessment) hasFoundNoObstacle() bool {
 	isPending := func(t *assessedTopic) bool { return !isPromoted(t.mirror) }
 	return countObstacles(a.listFindings()) == 0 && !slices.ContainsFunc(a.topics, isPending)
 }
@@ -129,8 +145,9 @@ func (a *assessment) format() []string {
 	verdict := "No obstacle: the selected mirrors can be promoted."
 	if n := countObstacles(all); n > 0 {
 		verdict = fmt.Sprintf("The source cannot be turned off yet: %s.", terminal.Count(n, "obstacle"))
-	} else if a.canTurnOffSource() {
-		verdict = "No obstacle: for the selected topics and groups, the source can be turned off."
+	} else if a.hasFoundNoObstacle() {
+		verdict = "No obstacle was found in the selected topics and groups. Check the source's connections before " +
+			"you turn it off: it does not show the consumers that commit no offsets."
 	}
 	return append(formatFindings(all), verdict)
 }
@@ -152,6 +169,7 @@ func (s assessor) assessTopic(ctx context.Context, cluster *source.Cluster, t *a
 		return s.assessPromoted(ctx, cluster, t)
 	}
 	t.addEach(kindStopped, listStops(m))
+	t.assessTimestamps()
 	if err := checkIdentity(cluster, m); errors.Is(err, storage.ErrConflict) {
 		t.add(kindSourceLost, "%s", strings.TrimPrefix(exit.Message(err), "topic "+t.name+": "))
 		return nil
@@ -192,15 +210,32 @@ func describeStop(topic string, number int32, stop, text string) string {
 	return fmt.Sprintf("%s has stopped (%s): %s", place{topic, number}, stop, text)
 }
 
+func (t *assessedTopic) assessTimestamps() {
+	var clamped []string
+	for _, p := range t.mirror.GetPartitions() {
+		if p.GetReport().GetClampedTimestamps() {
+			clamped = append(clamped, fmt.Sprint(p.GetPartition()))
+		}
+	}
+	if len(clamped) > 0 {
+		t.add(kindTimestamps, "timestamps outside the years 1970 to 2262 are clamped to that range, in the "+
+			"partitions %s: only the source has their values", joinSome(clamped))
+	}
+}
+
+func (t *assessedTopic) assessHiddenTransactions() {
+	if slices.ContainsFunc(t.bounds, func(b source.Bounds) bool { return b.HidesTransactions }) {
+		t.add(kindUnverifiable, "the source does not show its open transactions, whose records would be missing: "+
+			"let this user read the topic, or check that `malachi transaction list` is empty there")
+	}
+}
+
 // assessEnds names the first partition with each reason to wait.
 func (s assessor) assessEnds(t *assessedTopic, began storage.Time) error {
 	if len(t.bounds) > len(t.mirror.GetPartitions()) {
 		t.add(kindPartitions, "the source has %d partitions: run the copier to add them", len(t.bounds))
 	}
-	if slices.ContainsFunc(t.bounds, func(b source.Bounds) bool { return b.HidesTransactions }) {
-		t.add(kindUnchecked, "the source does not show its open transactions: check that `malachi transaction list` "+
-			"is empty there")
-	}
+	t.assessHiddenTransactions()
 	if s.watches == nil {
 		s.watches = watches{}
 	}
@@ -260,7 +295,7 @@ func (s assessor) checkCreation(ctx context.Context, cluster *source.Cluster, t 
 	if err != nil {
 		return err
 	}
-	req.Policy, req.ReuseOffsets = s.policy, s.reuseOffsets
+	req.Policy = s.policy
 	_, err = session.Call(ctx, s.here, "create mirror", s.here.Mirrors().CheckMirror,
 		&v1.CheckMirrorRequest{Creation: req})
 	return err

@@ -37,7 +37,7 @@ func (c *clusters) describeDrift(
 	}
 	if early := listDeletedEarly(m, settings, bounds); len(early) > 0 {
 		notes = append(notes, fmt.Sprintf("it has deleted records that the source keeps, in the partitions %v: "+
-			"delete the topic, and copy it again with --reuse-offsets", early))
+			"delete the topic, and run `malachi mirror recopy %s --from FILE`", early, m.GetTopic()))
 	}
 	return notes, nil
 }

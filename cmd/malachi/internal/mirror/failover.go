@@ -19,8 +19,8 @@ import (
 type rewindMode int
 
 const (
-	// rewindKnown is the default. It moves groups only to their checkpoints, and neither prevents
-	// the failover nor changes its exit code.
+	// rewindKnown is the default. It moves groups only to their checkpoints, and never prevents the
+	// failover.
 	rewindKnown rewindMode = iota
 	// rewindAll also moves the partitions without a checkpoint, to their log starts.
 	rewindAll
@@ -47,13 +47,9 @@ func (p *promoter) failOver(ctx context.Context) error {
 	if _, err := p.promote(ctx); err != nil || p.rewind == rewindNone {
 		return err
 	}
-	err = p.rewindAndReport(ctx)
-	if err != nil && isRequired {
-		return fmt.Errorf("promoted, but not all groups are rewound: repeat the command: %w: %w", err, exit.ErrPartly)
-	}
-	if err != nil {
-		terminal.Say(p.std.Err, "malachi: not all groups are rewound, so they may skip input: repeat the command: %s",
-			exit.Message(err))
+	if err := p.rewindAndReport(ctx); err != nil {
+		return fmt.Errorf("promoted, but not all groups are rewound, so they may skip input: repeat the command "+
+			"before consumers start: %w: %w", err, exit.ErrPartly)
 	}
 	return nil
 }

@@ -275,10 +275,6 @@ func (r *runner) takeFetched(t task, c source.Converted) (notes []string) {
 		p.served = r.turn
 	}
 	span := p.machine.SetFetched(t.step, c.Fetched)
-	if p.machine.TakeAcceptedLag() {
-		notes = append(notes, fmt.Sprintf("partition %s: the copy has lagged for longer than the source's "+
-			"delete.retention.ms, and continues at offset %d although it may lack tombstones", p.place, t.step.From))
-	}
 	if !span.IsEmpty() {
 		r.enqueue(p, span, c.Batches, c.Records)
 		r.clamped += uint64(c.Clamped)

@@ -37,6 +37,8 @@ var (
 	kindSchemas      = kind{name: "SCHEMAS", effect: needsConsent, failsComparison: true}
 	kindSettings     = kind{name: "SETTINGS", effect: needsConsent, isProblem: true}
 	kindHiddenGroup  = kind{name: "HIDDEN_GROUP", effect: needsConsent, isProblem: true}
+	kindUnverifiable = kind{name: "UNVERIFIABLE", effect: needsConsent, isProblem: true}
+	kindTimestamps   = kind{name: "TIMESTAMPS", effect: needsConsent, isProblem: true}
 	kindGroupDiffers = kind{name: "GROUP_DIFFERS", effect: needsConsent}
 	kindRunningGroup = kind{name: "RUNNING_GROUP", effect: remains}
 	kindLateGroup    = kind{name: "LATE_GROUP", effect: remains}

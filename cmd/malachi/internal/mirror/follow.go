@@ -74,6 +74,7 @@ func (r *runner) assignLeaders(ctx context.Context) {
 func (r *runner) followSource(ctx context.Context, isListed bool) error {
 	var topics []*topic
 	r.view(func() { topics = r.listTopics() })
+	r.roundAt = time.Now()
 	cluster, err := r.source.Describe(ctx, nameTopics(topics))
 	if err != nil {
 		return err
@@ -135,7 +136,7 @@ func (r *runner) adopt(mirrors []*v1.Mirror) {
 	r.update(func() {
 		for name, t := range r.topics {
 			if listed[name].GetUid() != t.uid {
-				ended[name] = "its mirror has been deleted: restart the copier to copy it again"
+				ended[name] = "its mirror has been deleted: to copy it again, run `malachi mirror recopy`"
 				r.drop(name, true)
 			}
 		}
@@ -184,7 +185,7 @@ func (r *runner) takeEnds(t *topic, m *v1.Mirror) {
 	for i, listed := range m.GetPartitions() {
 		if i == len(t.partitions) {
 			at := place{t.name, int32(i)}
-			cfg := copier.Config{Skips: r.skips[at], AcceptGap: r.acceptGap.Matches(t.name)}
+			cfg := copier.Config{Skips: r.skips[at]}
 			t.partitions = append(t.partitions,
 				&part{place: at, owner: t, machine: copier.New(cfg), at: source.Partition{Leader: source.NoLeader}})
 		}
@@ -199,8 +200,13 @@ func (r *runner) takeEnds(t *topic, m *v1.Mirror) {
 		if report != nil {
 			lag = report.GetLag().AsDuration()
 		}
+		accepted := mirror.Acceptance{Start: listed.GetAcceptedStartOffset()}
+		if age := listed.GetAcceptedLagAge(); age != nil {
+			accepted.LagTime = now() - storage.Time(age.AsDuration())
+		}
 		p.machine.SetEnd(copier.Stored{
 			End: listed.GetEndOffset(), IsReported: report != nil, HasMovedGroup: len(m.GetMovedGroups()) > 0,
+			Accepted: accepted,
 			Report: mirror.Report{
 				CaughtUp: now() - storage.Time(lag), Stop: report.GetStop(), StopOffset: report.GetStopOffset(),
 				IsFirstCopy: report.GetFirstCopy(),
@@ -241,7 +247,7 @@ func (r *runner) followTopic(
 			}
 			p.machine.SetSource(copier.Source{
 				IsKnown: t.settings.Values != nil, Stop: stop, Leader: p.at.Leader, LeaderEpoch: p.at.LeaderEpoch,
-				IsCompacted: isCompacted, TombstoneRetention: window,
+				IsCompacted: isCompacted, TombstoneRetention: window, IsPurged: isPurged(t.name, t.settings),
 			})
 		}
 	})

@@ -22,7 +22,7 @@ const (
 )
 
 var errNameTaken = errors.New("a topic that is not a mirror has this name: leave it out of --topics, or delete " +
-	"that topic and restart the copier")
+	"that topic and run `malachi mirror recopy`")
 
 // layoutWork is what the mirrors lack of a source.
 type layoutWork struct {
@@ -70,7 +70,7 @@ func (r *runner) changeLayouts(ctx context.Context) {
 		settings := r.source.ReadConfigs(ctx, work.missing)
 		each.Run(len(work.missing), concurrency, func(i int) {
 			name := work.missing[i]
-			err := r.create(ctx, name, work.cluster, settings[name])
+			err := r.createMirror(ctx, name, work.cluster, settings[name], creation{policy: r.flags.policy})
 			if findReason(err) == v1.Reason_TOPIC_EXISTS {
 				err = r.checkExisting(ctx, name)
 			}
@@ -110,14 +110,21 @@ func (r *runner) addPartitions(ctx context.Context, t *topic, count int) error {
 	return err
 }
 
-func (r *runner) create(ctx context.Context, name string, cluster *source.Cluster, settings source.Configs) error {
-	req, err := buildCreation(name, cluster, settings, r.source.ReadBounds(ctx, cluster.Topics[name].Partitions))
+// creation is what the operator chooses for a new mirror.
+type creation struct {
+	policy        string
+	reusesOffsets bool
+}
+
+func (c *clusters) createMirror(
+	ctx context.Context, name string, cluster *source.Cluster, settings source.Configs, chosen creation,
+) error {
+	req, err := buildCreation(name, cluster, settings, c.source.ReadBounds(ctx, cluster.Topics[name].Partitions))
 	if err != nil {
 		return err
 	}
-	req.Policy = r.flags.policy
-	req.ReuseOffsets = r.flags.reuseOffsets && r.initial[name]
-	_, err = session.CallWithTimeout(ctx, r.here, layoutTimeout, "create mirror", r.here.Mirrors().CreateMirror, req)
+	req.Policy, req.ReuseOffsets = chosen.policy, chosen.reusesOffsets
+	_, err = session.CallWithTimeout(ctx, c.here, layoutTimeout, "create mirror", c.here.Mirrors().CreateMirror, req)
 	return err
 }
 
@@ -144,7 +151,6 @@ func (r *runner) checkExisting(ctx context.Context, name string) error {
 	if err != nil || len(found) > 0 {
 		return err
 	}
-	// Another attempt would extend --reuse-offsets to a topic that is deleted after the start.
 	r.view(func() { r.isTaken[name] = true })
 	return errNameTaken
 }

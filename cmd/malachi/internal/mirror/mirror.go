@@ -15,6 +15,7 @@
 //   - promote.go promotes mirrors, ready.go waits until it may, and handover.go copies the last
 //     group offsets and log starts. failover.go promotes without the source.
 //   - move.go and late.go let groups and records follow after a promotion.
+//   - gaps.go resumes stopped partitions, and recopy.go reuses the offsets of deleted topics.
 //   - retry.go repeats the reads of a promotion or a comparison after a change of leaders.
 package mirror
 
@@ -60,7 +61,7 @@ const (
 func New(std terminal.Streams, network machine.Network) *cobra.Command {
 	return flags.Group("mirror", "Copy Kafka topics with their offsets",
 		newRun(std, network), newStatus(std, network), newPromote(std, network),
-		newMoveGroup(std, network), newAppendLate(std, network))
+		newMoveGroup(std, network), newAppendLate(std, network), newAcceptGap(std), newRecopy(std, network))
 }
 
 // sourceFlags are the flags that all subcommands have.

@@ -40,6 +40,13 @@ func findCompaction(settings source.Configs) (isCompacted bool, window storage.T
 		storage.Time(min(millis, math.MaxInt64/unit) * unit)
 }
 
+// isPurged reports whether a topic is a repartition topic of Kafka Streams. It has no retention,
+// and its application deletes the records that it has processed.
+func isPurged(name string, settings source.Configs) bool {
+	isOff := func(setting string) bool { return strings.HasPrefix(settings.Values[setting], "-") }
+	return strings.HasSuffix(name, "-repartition") && isOff(override.NameMillis) && isOff(override.NameBytes)
+}
+
 // isCopied reports whether a mirror takes a setting from its source.
 func isCopied(s override.Setting, isCompacted bool) bool {
 	switch s.Name {
@@ -187,12 +194,15 @@ func (r *runner) followSettings(ctx context.Context, t *topic, read source.Confi
 	}
 	isUnchanged := t.settings.Err == nil && maps.Equal(t.settings.Values, read.Values)
 	t.settings = read
+	noteFollowed := func() { r.view(func() { t.followedAt = r.roundAt }) }
 	if isUnchanged {
+		noteFollowed()
 		return
 	}
 	copied := map[string]string{}
 	changes, err := r.widenSettings(ctx, t)
 	if err == nil {
+		noteFollowed()
 		maps.Copy(copied, changes.widened)
 		// This is a second update, so that a refused setting cannot make the mirror lose records.
 		err = r.addSettings(ctx, t, changes)

@@ -20,7 +20,7 @@ func (c *clusters) showPlan(ctx context.Context, w io.Writer, f runFlags) error 
 	if err != nil {
 		return err
 	}
-	a, err := assessor{clusters: c, policy: f.policy, reuseOffsets: f.reuseOffsets}.assess(ctx, mirrors)
+	a, err := assessor{clusters: c, policy: f.policy}.assess(ctx, mirrors)
 	if err != nil {
 		return err
 	}

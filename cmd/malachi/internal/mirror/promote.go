@@ -48,11 +48,12 @@ func newPromote(std terminal.Streams, network machine.Network) *cobra.Command {
 
 Stop the source's producers, and leave the copier running. With --from, the
 command waits until all named mirrors are complete and their sources have not
-grown for five seconds. It asks before it leaves out settings, group offsets,
-schemas or a topic in --topics. Name the topics of a transaction together.
+grown for five seconds. It asks before it leaves out settings, timestamps, group
+offsets, schemas or a topic in --topics, and if the source hides its groups or
+transactions. Name the topics of a transaction together.
 
---dry-run lists every obstacle, and exits with 8 if there is one. After the
-promotion, its exit code 0 means that the source can be turned off.
+--dry-run lists the obstacles, and exits with 8 if it finds one. It also works
+after the promotion. It cannot see consumers that commit no offsets.
 
 Exit code 7 means that a source has grown afterwards, or that a step has failed.
 After a failure or an interrupt, repeat the command before producers start here.

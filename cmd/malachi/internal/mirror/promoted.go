@@ -49,6 +49,7 @@ func (c *clusters) assessPromoted(ctx context.Context, cluster *source.Cluster, 
 	if err != nil {
 		return err
 	}
+	t.assessHiddenTransactions()
 	var grown []string
 	hasShrunk := false
 	for i, b := range t.bounds {

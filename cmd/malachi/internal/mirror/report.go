@@ -66,7 +66,8 @@ func (r *runner) listDueReports(t *topic, isFinal bool) (reports []mirror.Report
 		// The time of catching up always advances, so it is news only after a report with lag.
 		wasBehind := p.reportedAt.Sub(time.Unix(0, int64(p.reported.CaughtUp))) > interval
 		hasChanged := report.SourceEnd != p.reported.SourceEnd || (wasBehind && report != p.reported)
-		isUrgent := report.Stop != p.reported.Stop || report.IsFirstCopy != p.reported.IsFirstCopy
+		isUrgent := report.Stop != p.reported.Stop || report.IsFirstCopy != p.reported.IsFirstCopy ||
+			report.HasClamped != p.reported.HasClamped
 		isDue = isDue || isUrgent || (hasChanged && age >= busyInterval) || age >= idleInterval
 		if isFinal || isUrgent || hasChanged || age >= idleInterval/2 {
 			reports = append(reports, report)
@@ -94,12 +95,14 @@ func (r *runner) report(ctx context.Context, isFinal bool) {
 
 func (r *runner) reportTopic(ctx context.Context, t *topic, reports []mirror.Report) {
 	req := &v1.ReportMirrorRequest{Topic: t.name, Uid: t.uid}
+	// The brokers count the age from the call's arrival, so it includes the longest time for that.
+	r.view(func() { req.SettingsAge = durationpb.New(time.Since(t.followedAt.Add(-session.CallTimeout))) })
 	for _, report := range reports {
 		r.tellStop(t.name, report)
 		req.Reports = append(req.Reports, &v1.MirrorReport{
 			Partition: report.Partition, SourceEndOffset: report.SourceEnd, Stop: report.Stop,
 			StopOffset: report.StopOffset, Lag: durationpb.New(measureLag(report.CaughtUp)),
-			FirstCopy: report.IsFirstCopy,
+			FirstCopy: report.IsFirstCopy, ClampedTimestamps: report.HasClamped,
 		})
 	}
 	_, err := session.Call(ctx, r.here, "report progress", r.here.Mirrors().ReportMirror, req)
@@ -115,6 +118,7 @@ func (r *runner) reportTopic(ctx context.Context, t *topic, reports []mirror.Rep
 	r.view(func() {
 		for _, report := range reports {
 			p := t.partitions[report.Partition]
+			p.machine.Reported(report)
 			p.reported = report
 			p.reportedAt = time.Now()
 		}

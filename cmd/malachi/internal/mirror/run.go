@@ -26,11 +26,11 @@ const memoryLimit = 192 << 20
 
 type runFlags struct {
 	sourceFlags
-	policy, metrics, acceptGap    string
-	skips                         []string
-	rate                          uint64
-	plan, exitAtEnd, reuseOffsets bool
-	deleteGroups                  bool
+	policy, metrics string
+	skips           []string
+	rate            uint64
+	plan, exitAtEnd bool
+	deleteGroups    bool
 }
 
 func newRun(std terminal.Streams, network machine.Network) *cobra.Command {
@@ -53,15 +53,12 @@ With OTEL_EXPORTER_OTLP_ENDPOINT, it sends its metrics to a collector.`,
 	}
 	f.addAssessed(cmd)
 	fl := cmd.Flags()
-	fl.StringVar(&f.policy, "policy", "", "`NAME` of the policy of new mirrors")
+	fl.StringVar(&f.policy, "policy", "", policyUsage)
 	fl.Var(flags.Rate(&f.rate), "rate", "bytes per second to read from the source (default: no limit)")
 	fl.StringVar(&f.metrics, "metrics", "", "`ADDRESS` at which to serve /metrics and /livez")
 	fl.BoolVar(&f.plan, "dry-run", false, "show what would be copied, and change nothing")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "exit when every partition has caught up or stopped")
-	fl.StringVar(&f.acceptGap, "accept-gap", "",
-		"`PATTERNS` of topics that continue without the records that the source deletes before they are copied")
 	fl.StringArrayVar(&f.skips, "skip", nil, skipUsage)
-	fl.BoolVar(&f.reuseOffsets, "reuse-offsets", false, "at startup, create mirrors under the names of deleted topics")
 	fl.BoolVar(&f.deleteGroups, "delete-groups", false,
 		"delete the group offsets that the source no longer has; for a standby without consumers")
 	return cmd
@@ -74,6 +71,8 @@ type place struct {
 }
 
 func (p place) String() string { return fmt.Sprintf("%s/%d", p.topic, p.number) }
+
+const policyUsage = "`NAME` of the policy of new mirrors"
 
 const skipUsage = "leave out `TOPIC/PARTITION@OFFSET` if it cannot be stored (repeatable)"
 
@@ -177,9 +176,6 @@ func (r *runner) begin(ctx context.Context) error {
 	cluster, err := r.describeSource(ctx, nil, 0)
 	if err != nil {
 		return err
-	}
-	for name := range cluster.Topics {
-		r.initial[name] = true
 	}
 	r.tellUnmatched(cluster, r.selected)
 	return nil

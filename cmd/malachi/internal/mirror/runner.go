@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
@@ -22,11 +21,9 @@ const interval = 5 * time.Second
 // runner is the state that the loops of a copier share.
 type runner struct {
 	*clusters
-	flags     runFlags
-	acceptGap flags.Patterns
-	skips     map[place][]int64
-	initial   map[string]bool // the source's topics at startup
-	jobs      *each.ErrGroup
+	flags runFlags
+	skips map[place][]int64
+	jobs  *each.ErrGroup
 
 	refresh signal          // wakes followTopics
 	listed  signal          // wakes readLastRecords
@@ -36,7 +33,8 @@ type runner struct {
 
 	// Only followTopics uses these.
 	hasLoop    map[int32]bool // by source broker
-	settingsAt time.Time
+	settingsAt time.Time      // of the last read of all settings
+	roundAt    time.Time      // when the current round began to read the source
 
 	mu        sync.Mutex    // guards the rest, with all topics and partitions
 	changed   chan struct{} // closed by update
@@ -57,9 +55,9 @@ type runner struct {
 
 func newRunner(c *clusters, f runFlags, skips map[place][]int64) *runner {
 	return &runner{
-		clusters: c, flags: f, acceptGap: flags.ParsePatterns(f.acceptGap), skips: skips,
+		clusters: c, flags: f, skips: skips,
 		refresh: make(signal, 1), listed: make(signal, 1), layouts: make(chan layoutWork), changed: make(chan struct{}),
-		initial: map[string]bool{}, hasLoop: map[int32]bool{}, topics: map[string]*topic{},
+		hasLoop: map[int32]bool{}, topics: map[string]*topic{},
 		skipped: map[string]bool{}, isTaken: map[string]bool{}, retryAt: map[string]time.Time{},
 		oversized: make(chan struct{}, maxOversizedFetches),
 	}
@@ -76,6 +74,8 @@ type topic struct {
 	partitions []*part
 	hasSource  bool // the source has the same topic
 	isDropped  bool
+	// followedAt is when the source had settings with which the mirror keeps no less.
+	followedAt time.Time
 }
 
 // part is a partition that is being copied. Its place and its owner never change.

@@ -29,9 +29,9 @@ import (
 // is left out.
 type (
 	statusOutput struct {
-		Mirrors          []topicStatus `json:"mirrors"`
-		Findings         []finding     `json:"findings,omitempty"`
-		CanTurnOffSource *bool         `json:"canTurnOffSource,omitempty"`
+		Mirrors         []topicStatus `json:"mirrors"`
+		Findings        []finding     `json:"findings,omitempty"`
+		NoObstacleFound *bool         `json:"noObstacleFound,omitempty"`
 	}
 	topicStatus struct {
 		Topic            string            `json:"topic"`
@@ -75,11 +75,11 @@ func newStatus(std terminal.Streams, network machine.Network) *cobra.Command {
 	var compares bool
 	cmd := &cobra.Command{
 		Use: "status [TOPIC...]", Short: "Show the lag of mirrors, and why partitions have stopped",
-		Long: `Show mirrors as their copier last reported them. With --from, also assess
-whether the source can be turned off, and list every obstacle: topics that are
-not copied, lag, settings that differ, groups that still run in the source, and
-records that it has received since a promotion. Without names or --topics, all
-topics of the source count.
+		Long: `Show mirrors as their copier last reported them. With --from, also list the
+obstacles to turning the source off: topics that are not copied, lag, settings
+that differ, groups that still run in the source, and records that it has
+received since a promotion. Without names or --topics, all topics of the source
+count.
 
 --compare reads all records that both sides should have. It allows for those
 that retention or compaction has removed. It exits with 8 if any differ, if a
@@ -308,7 +308,7 @@ func showStatus(w io.Writer, format string, all []topicStatus, a *assessment) er
 	if format != "table" {
 		out := statusOutput{Mirrors: all}
 		if a != nil {
-			out.Findings, out.CanTurnOffSource = a.listFindings(), new(a.canTurnOffSource())
+			out.Findings, out.NoObstacleFound = a.listFindings(), new(a.hasFoundNoObstacle())
 		}
 		text, err := json.Marshal(out)
 		if err != nil {

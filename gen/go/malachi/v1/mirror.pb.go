@@ -110,9 +110,13 @@ type MirrorPartition struct {
 	// did not respond. In a promoted mirror, it includes the topic's own records.
 	EndOffset *int64 `protobuf:"varint,3,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
 	// The copier's last report; unset if there is none.
-	Report        *MirrorReport `protobuf:"bytes,4,opt,name=report,proto3" json:"report,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Report *MirrorReport `protobuf:"bytes,4,opt,name=report,proto3" json:"report,omitempty"`
+	// An operator has accepted that the source's records before this offset are missing.
+	AcceptedStartOffset int64 `protobuf:"varint,5,opt,name=accepted_start_offset,json=acceptedStartOffset,proto3" json:"accepted_start_offset,omitempty"`
+	// The time since an operator last accepted missing tombstones; unset if none has.
+	AcceptedLagAge *durationpb.Duration `protobuf:"bytes,6,opt,name=accepted_lag_age,json=acceptedLagAge,proto3" json:"accepted_lag_age,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MirrorPartition) Reset() {
@@ -173,6 +177,20 @@ func (x *MirrorPartition) GetReport() *MirrorReport {
 	return nil
 }
 
+func (x *MirrorPartition) GetAcceptedStartOffset() int64 {
+	if x != nil {
+		return x.AcceptedStartOffset
+	}
+	return 0
+}
+
+func (x *MirrorPartition) GetAcceptedLagAge() *durationpb.Duration {
+	if x != nil {
+		return x.AcceptedLagAge
+	}
+	return nil
+}
+
 // MirrorReport is what a copier knows of one partition of the source.
 type MirrorReport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -190,9 +208,11 @@ type MirrorReport struct {
 	// The cause of the stop and its remedy, as text for people. ReportMirror ignores it.
 	StopText string `protobuf:"bytes,6,opt,name=stop_text,json=stopText,proto3" json:"stop_text,omitempty"`
 	// The partition has never caught up.
-	FirstCopy     bool `protobuf:"varint,7,opt,name=first_copy,json=firstCopy,proto3" json:"first_copy,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FirstCopy bool `protobuf:"varint,7,opt,name=first_copy,json=firstCopy,proto3" json:"first_copy,omitempty"`
+	// A copier has clamped timestamps to the years 1970 to 2262. Later reports do not clear this.
+	ClampedTimestamps bool `protobuf:"varint,8,opt,name=clamped_timestamps,json=clampedTimestamps,proto3" json:"clamped_timestamps,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *MirrorReport) Reset() {
@@ -274,6 +294,13 @@ func (x *MirrorReport) GetFirstCopy() bool {
 	return false
 }
 
+func (x *MirrorReport) GetClampedTimestamps() bool {
+	if x != nil {
+		return x.ClampedTimestamps
+	}
+	return false
+}
+
 // Mirror describes a mirror.
 type Mirror struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -298,9 +325,12 @@ type Mirror struct {
 	// empty if `copied_end_offsets` is.
 	LateEndOffsets []int64 `protobuf:"varint,9,rep,packed,name=late_end_offsets,json=lateEndOffsets,proto3" json:"late_end_offsets,omitempty"`
 	// The topic was promoted with `source_lost`. It is known only with `late_end_offsets`.
-	SourceLost    bool `protobuf:"varint,10,opt,name=source_lost,json=sourceLost,proto3" json:"source_lost,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SourceLost bool `protobuf:"varint,10,opt,name=source_lost,json=sourceLost,proto3" json:"source_lost,omitempty"`
+	// By partition, the source's offset that the next late batch must reach. It is above the entry in
+	// `late_end_offsets` if an append was interrupted, so that its records may be stored.
+	LateClaimOffsets []int64 `protobuf:"varint,11,rep,packed,name=late_claim_offsets,json=lateClaimOffsets,proto3" json:"late_claim_offsets,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Mirror) Reset() {
@@ -401,6 +431,13 @@ func (x *Mirror) GetSourceLost() bool {
 		return x.SourceLost
 	}
 	return false
+}
+
+func (x *Mirror) GetLateClaimOffsets() []int64 {
+	if x != nil {
+		return x.LateClaimOffsets
+	}
+	return nil
 }
 
 type CreateMirrorRequest struct {
@@ -1284,7 +1321,13 @@ type ReportMirrorRequest struct {
 	// The topic's UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// At least one report. Those of other partitions stay as they are. Each call is a metadata write.
-	Reports       []*MirrorReport `protobuf:"bytes,3,rep,name=reports,proto3" json:"reports,omitempty"`
+	Reports []*MirrorReport `protobuf:"bytes,3,rep,name=reports,proto3" json:"reports,omitempty"`
+	// How long ago the copier read settings of the source with which the mirror keeps no less. The
+	// mirror's retention and compaction work as of that time. It counts only with a report of partition 0.
+	SettingsAge *durationpb.Duration `protobuf:"bytes,4,opt,name=settings_age,json=settingsAge,proto3" json:"settings_age,omitempty"`
+	// Instead of `reports`: listed reports with the stop GAP or TOMBSTONES_MISSED. Their partitions
+	// continue without what they have missed so far. A later gap stops them again.
+	AcceptedGaps  []*MirrorReport `protobuf:"bytes,5,rep,name=accepted_gaps,json=acceptedGaps,proto3" json:"accepted_gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1336,6 +1379,20 @@ func (x *ReportMirrorRequest) GetUid() string {
 func (x *ReportMirrorRequest) GetReports() []*MirrorReport {
 	if x != nil {
 		return x.Reports
+	}
+	return nil
+}
+
+func (x *ReportMirrorRequest) GetSettingsAge() *durationpb.Duration {
+	if x != nil {
+		return x.SettingsAge
+	}
+	return nil
+}
+
+func (x *ReportMirrorRequest) GetAcceptedGaps() []*MirrorReport {
+	if x != nil {
+		return x.AcceptedGaps
 	}
 	return nil
 }
@@ -1705,7 +1762,10 @@ type AppendLateBatchRequest struct {
 	// The partition's number.
 	Partition int32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
 	// As in CopiedBatch.
-	Batch         []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	Batch []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	// The risks that the caller accepts. A topic that is compacted, has a key index or has erased a key
+	// needs `older-values`.
+	Accept        []string `protobuf:"bytes,5,rep,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1764,6 +1824,13 @@ func (x *AppendLateBatchRequest) GetPartition() int32 {
 func (x *AppendLateBatchRequest) GetBatch() []byte {
 	if x != nil {
 		return x.Batch
+	}
+	return nil
+}
+
+func (x *AppendLateBatchRequest) GetAccept() []string {
+	if x != nil {
+		return x.Accept
 	}
 	return nil
 }
@@ -1827,14 +1894,16 @@ var File_malachi_v1_mirror_proto protoreflect.FileDescriptor
 const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\n" +
 	"\x17malachi/v1/mirror.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\"\xb7\x01\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\"\xb0\x02\n" +
 	"\x0fMirrorPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n" +
 	"\fstart_offset\x18\x02 \x01(\x03R\vstartOffset\x12\"\n" +
 	"\n" +
 	"end_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n" +
-	"\x06report\x18\x04 \x01(\v2\x18.malachi.v1.MirrorReportR\x06reportB\r\n" +
-	"\v_end_offset\"\xc5\x03\n" +
+	"\x06report\x18\x04 \x01(\v2\x18.malachi.v1.MirrorReportR\x06report\x122\n" +
+	"\x15accepted_start_offset\x18\x05 \x01(\x03R\x13acceptedStartOffset\x12C\n" +
+	"\x10accepted_lag_age\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x0eacceptedLagAgeB\r\n" +
+	"\v_end_offset\"\xf4\x03\n" +
 	"\fMirrorReport\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n" +
 	"\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n" +
@@ -1844,7 +1913,8 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"stopOffset\x12\x1b\n" +
 	"\tstop_text\x18\x06 \x01(\tR\bstopText\x12\x1d\n" +
 	"\n" +
-	"first_copy\x18\a \x01(\bR\tfirstCopy\"\xad\x01\n" +
+	"first_copy\x18\a \x01(\bR\tfirstCopy\x12-\n" +
+	"\x12clamped_timestamps\x18\b \x01(\bR\x11clampedTimestamps\"\xad\x01\n" +
 	"\x04Stop\x12\x14\n" +
 	"\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSOURCE_REPLACED\x10\x01\x12\x12\n" +
@@ -1854,7 +1924,7 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x03GAP\x10\x05\x12\x15\n" +
 	"\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n" +
 	"\x0eRECORD_REFUSED\x10\a\x12\x11\n" +
-	"\rSOURCE_DENIED\x10\b\"\xa1\x03\n" +
+	"\rSOURCE_DENIED\x10\b\"\xcf\x03\n" +
 	"\x06Mirror\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +
@@ -1870,7 +1940,8 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n" +
 	"\vsource_lost\x18\n" +
 	" \x01(\bR\n" +
-	"sourceLost\"\xfe\x02\n" +
+	"sourceLost\x12,\n" +
+	"\x12late_claim_offsets\x18\v \x03(\x03R\x10lateClaimOffsets\"\xfe\x02\n" +
 	"\x13CreateMirrorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n" +
 	"\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n" +
@@ -1935,11 +2006,13 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x01(\x05R\n" +
 	"partitions\"\x1d\n" +
-	"\x1bAddMirrorPartitionsResponse\"q\n" +
+	"\x1bAddMirrorPartitionsResponse\"\xee\x01\n" +
 	"\x13ReportMirrorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x122\n" +
-	"\areports\x18\x03 \x03(\v2\x18.malachi.v1.MirrorReportR\areports\"\x16\n" +
+	"\areports\x18\x03 \x03(\v2\x18.malachi.v1.MirrorReportR\areports\x12<\n" +
+	"\fsettings_age\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vsettingsAge\x12=\n" +
+	"\raccepted_gaps\x18\x05 \x03(\v2\x18.malachi.v1.MirrorReportR\facceptedGaps\"\x16\n" +
 	"\x14ReportMirrorResponse\"_\n" +
 	"\x14PromoteMirrorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
@@ -1962,12 +2035,13 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x06groups\x18\x01 \x03(\v2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n" +
 	"\n" +
 	"can_rewind\x18\x02 \x01(\bR\tcanRewind\x12.\n" +
-	"\x13only_to_checkpoints\x18\x03 \x01(\bR\x11onlyToCheckpoints\"t\n" +
+	"\x13only_to_checkpoints\x18\x03 \x01(\bR\x11onlyToCheckpoints\"\x8c\x01\n" +
 	"\x16AppendLateBatchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n" +
-	"\x05batch\x18\x04 \x01(\fR\x05batch\"]\n" +
+	"\x05batch\x18\x04 \x01(\fR\x05batch\x12\x16\n" +
+	"\x06accept\x18\x05 \x03(\tR\x06accept\"]\n" +
 	"\x17AppendLateBatchResponse\x12\x1f\n" +
 	"\vnext_offset\x18\x01 \x01(\x03R\n" +
 	"nextOffset\x12!\n" +
@@ -2038,53 +2112,56 @@ var file_malachi_v1_mirror_proto_goTypes = []any{
 }
 var file_malachi_v1_mirror_proto_depIdxs = []int32{
 	2,  // 0: malachi.v1.MirrorPartition.report:type_name -> malachi.v1.MirrorReport
-	31, // 1: malachi.v1.MirrorReport.lag:type_name -> google.protobuf.Duration
-	0,  // 2: malachi.v1.MirrorReport.stop:type_name -> malachi.v1.MirrorReport.Stop
-	32, // 3: malachi.v1.Mirror.origin:type_name -> malachi.v1.TopicMirror
-	1,  // 4: malachi.v1.Mirror.partitions:type_name -> malachi.v1.MirrorPartition
-	31, // 5: malachi.v1.Mirror.age:type_name -> google.protobuf.Duration
-	31, // 6: malachi.v1.Mirror.report_age:type_name -> google.protobuf.Duration
-	28, // 7: malachi.v1.CreateMirrorRequest.overrides:type_name -> malachi.v1.CreateMirrorRequest.OverridesEntry
-	3,  // 8: malachi.v1.CreateMirrorResponse.mirror:type_name -> malachi.v1.Mirror
-	4,  // 9: malachi.v1.CheckMirrorRequest.creation:type_name -> malachi.v1.CreateMirrorRequest
-	33, // 10: malachi.v1.ListMirrorsRequest.page:type_name -> malachi.v1.PageRequest
-	3,  // 11: malachi.v1.ListMirrorsResponse.mirrors:type_name -> malachi.v1.Mirror
-	10, // 12: malachi.v1.CopyBatchesRequest.batches:type_name -> malachi.v1.CopiedBatch
-	29, // 13: malachi.v1.CopyBatchesResponse.errors:type_name -> malachi.v1.CopyBatchesResponse.ErrorsEntry
-	13, // 14: malachi.v1.CopiedGroup.offsets:type_name -> malachi.v1.CopiedOffset
-	13, // 15: malachi.v1.CopiedGroup.checkpoint:type_name -> malachi.v1.CopiedOffset
-	14, // 16: malachi.v1.CopyGroupsRequest.groups:type_name -> malachi.v1.CopiedGroup
-	30, // 17: malachi.v1.CopyGroupsResponse.errors:type_name -> malachi.v1.CopyGroupsResponse.ErrorsEntry
-	2,  // 18: malachi.v1.ReportMirrorRequest.reports:type_name -> malachi.v1.MirrorReport
-	34, // 19: malachi.v1.RewoundGroup.error:type_name -> malachi.v1.ProduceError
-	24, // 20: malachi.v1.RewindMirrorGroupsResponse.groups:type_name -> malachi.v1.RewoundGroup
-	34, // 21: malachi.v1.CopyBatchesResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
-	34, // 22: malachi.v1.CopyGroupsResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
-	4,  // 23: malachi.v1.MirrorService.CreateMirror:input_type -> malachi.v1.CreateMirrorRequest
-	6,  // 24: malachi.v1.MirrorService.CheckMirror:input_type -> malachi.v1.CheckMirrorRequest
-	8,  // 25: malachi.v1.MirrorService.ListMirrors:input_type -> malachi.v1.ListMirrorsRequest
-	11, // 26: malachi.v1.MirrorService.CopyBatches:input_type -> malachi.v1.CopyBatchesRequest
-	15, // 27: malachi.v1.MirrorService.CopyGroups:input_type -> malachi.v1.CopyGroupsRequest
-	17, // 28: malachi.v1.MirrorService.AddMirrorPartitions:input_type -> malachi.v1.AddMirrorPartitionsRequest
-	19, // 29: malachi.v1.MirrorService.ReportMirror:input_type -> malachi.v1.ReportMirrorRequest
-	21, // 30: malachi.v1.MirrorService.PromoteMirror:input_type -> malachi.v1.PromoteMirrorRequest
-	23, // 31: malachi.v1.MirrorService.RewindMirrorGroups:input_type -> malachi.v1.RewindMirrorGroupsRequest
-	26, // 32: malachi.v1.MirrorService.AppendLateBatch:input_type -> malachi.v1.AppendLateBatchRequest
-	5,  // 33: malachi.v1.MirrorService.CreateMirror:output_type -> malachi.v1.CreateMirrorResponse
-	7,  // 34: malachi.v1.MirrorService.CheckMirror:output_type -> malachi.v1.CheckMirrorResponse
-	9,  // 35: malachi.v1.MirrorService.ListMirrors:output_type -> malachi.v1.ListMirrorsResponse
-	12, // 36: malachi.v1.MirrorService.CopyBatches:output_type -> malachi.v1.CopyBatchesResponse
-	16, // 37: malachi.v1.MirrorService.CopyGroups:output_type -> malachi.v1.CopyGroupsResponse
-	18, // 38: malachi.v1.MirrorService.AddMirrorPartitions:output_type -> malachi.v1.AddMirrorPartitionsResponse
-	20, // 39: malachi.v1.MirrorService.ReportMirror:output_type -> malachi.v1.ReportMirrorResponse
-	22, // 40: malachi.v1.MirrorService.PromoteMirror:output_type -> malachi.v1.PromoteMirrorResponse
-	25, // 41: malachi.v1.MirrorService.RewindMirrorGroups:output_type -> malachi.v1.RewindMirrorGroupsResponse
-	27, // 42: malachi.v1.MirrorService.AppendLateBatch:output_type -> malachi.v1.AppendLateBatchResponse
-	33, // [33:43] is the sub-list for method output_type
-	23, // [23:33] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	31, // 1: malachi.v1.MirrorPartition.accepted_lag_age:type_name -> google.protobuf.Duration
+	31, // 2: malachi.v1.MirrorReport.lag:type_name -> google.protobuf.Duration
+	0,  // 3: malachi.v1.MirrorReport.stop:type_name -> malachi.v1.MirrorReport.Stop
+	32, // 4: malachi.v1.Mirror.origin:type_name -> malachi.v1.TopicMirror
+	1,  // 5: malachi.v1.Mirror.partitions:type_name -> malachi.v1.MirrorPartition
+	31, // 6: malachi.v1.Mirror.age:type_name -> google.protobuf.Duration
+	31, // 7: malachi.v1.Mirror.report_age:type_name -> google.protobuf.Duration
+	28, // 8: malachi.v1.CreateMirrorRequest.overrides:type_name -> malachi.v1.CreateMirrorRequest.OverridesEntry
+	3,  // 9: malachi.v1.CreateMirrorResponse.mirror:type_name -> malachi.v1.Mirror
+	4,  // 10: malachi.v1.CheckMirrorRequest.creation:type_name -> malachi.v1.CreateMirrorRequest
+	33, // 11: malachi.v1.ListMirrorsRequest.page:type_name -> malachi.v1.PageRequest
+	3,  // 12: malachi.v1.ListMirrorsResponse.mirrors:type_name -> malachi.v1.Mirror
+	10, // 13: malachi.v1.CopyBatchesRequest.batches:type_name -> malachi.v1.CopiedBatch
+	29, // 14: malachi.v1.CopyBatchesResponse.errors:type_name -> malachi.v1.CopyBatchesResponse.ErrorsEntry
+	13, // 15: malachi.v1.CopiedGroup.offsets:type_name -> malachi.v1.CopiedOffset
+	13, // 16: malachi.v1.CopiedGroup.checkpoint:type_name -> malachi.v1.CopiedOffset
+	14, // 17: malachi.v1.CopyGroupsRequest.groups:type_name -> malachi.v1.CopiedGroup
+	30, // 18: malachi.v1.CopyGroupsResponse.errors:type_name -> malachi.v1.CopyGroupsResponse.ErrorsEntry
+	2,  // 19: malachi.v1.ReportMirrorRequest.reports:type_name -> malachi.v1.MirrorReport
+	31, // 20: malachi.v1.ReportMirrorRequest.settings_age:type_name -> google.protobuf.Duration
+	2,  // 21: malachi.v1.ReportMirrorRequest.accepted_gaps:type_name -> malachi.v1.MirrorReport
+	34, // 22: malachi.v1.RewoundGroup.error:type_name -> malachi.v1.ProduceError
+	24, // 23: malachi.v1.RewindMirrorGroupsResponse.groups:type_name -> malachi.v1.RewoundGroup
+	34, // 24: malachi.v1.CopyBatchesResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
+	34, // 25: malachi.v1.CopyGroupsResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
+	4,  // 26: malachi.v1.MirrorService.CreateMirror:input_type -> malachi.v1.CreateMirrorRequest
+	6,  // 27: malachi.v1.MirrorService.CheckMirror:input_type -> malachi.v1.CheckMirrorRequest
+	8,  // 28: malachi.v1.MirrorService.ListMirrors:input_type -> malachi.v1.ListMirrorsRequest
+	11, // 29: malachi.v1.MirrorService.CopyBatches:input_type -> malachi.v1.CopyBatchesRequest
+	15, // 30: malachi.v1.MirrorService.CopyGroups:input_type -> malachi.v1.CopyGroupsRequest
+	17, // 31: malachi.v1.MirrorService.AddMirrorPartitions:input_type -> malachi.v1.AddMirrorPartitionsRequest
+	19, // 32: malachi.v1.MirrorService.ReportMirror:input_type -> malachi.v1.ReportMirrorRequest
+	21, // 33: malachi.v1.MirrorService.PromoteMirror:input_type -> malachi.v1.PromoteMirrorRequest
+	23, // 34: malachi.v1.MirrorService.RewindMirrorGroups:input_type -> malachi.v1.RewindMirrorGroupsRequest
+	26, // 35: malachi.v1.MirrorService.AppendLateBatch:input_type -> malachi.v1.AppendLateBatchRequest
+	5,  // 36: malachi.v1.MirrorService.CreateMirror:output_type -> malachi.v1.CreateMirrorResponse
+	7,  // 37: malachi.v1.MirrorService.CheckMirror:output_type -> malachi.v1.CheckMirrorResponse
+	9,  // 38: malachi.v1.MirrorService.ListMirrors:output_type -> malachi.v1.ListMirrorsResponse
+	12, // 39: malachi.v1.MirrorService.CopyBatches:output_type -> malachi.v1.CopyBatchesResponse
+	16, // 40: malachi.v1.MirrorService.CopyGroups:output_type -> malachi.v1.CopyGroupsResponse
+	18, // 41: malachi.v1.MirrorService.AddMirrorPartitions:output_type -> malachi.v1.AddMirrorPartitionsResponse
+	20, // 42: malachi.v1.MirrorService.ReportMirror:output_type -> malachi.v1.ReportMirrorResponse
+	22, // 43: malachi.v1.MirrorService.PromoteMirror:output_type -> malachi.v1.PromoteMirrorResponse
+	25, // 44: malachi.v1.MirrorService.RewindMirrorGroups:output_type -> malachi.v1.RewindMirrorGroupsResponse
+	27, // 45: malachi.v1.MirrorService.AppendLateBatch:output_type -> malachi.v1.AppendLateBatchResponse
+	36, // [36:46] is the sub-list for method output_type
+	26, // [26:36] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_mirror_proto_init() }

@@ -84,7 +84,8 @@ class MirrorService(Protocol):
 
     async def report_mirror(self, request: ReportMirrorRequest, ctx: RequestContext[ReportMirrorRequest, ReportMirrorResponse], /) -> ReportMirrorResponse:
         """
-        ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+        ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+        mirror's retention. It also stores the gaps that an operator accepts.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -109,7 +110,7 @@ class MirrorService(Protocol):
         """
         AppendLateBatch appends records that the source has beyond the copy to the same partition of a
         promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-        `late_end_offsets`, or the call fails with CONFLICT.
+        `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -247,7 +248,8 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
             timeout_ms: int | None = None,
         ) -> ReportMirrorResponse:
             """
-            ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+            ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+            mirror's retention. It also stores the gaps that an operator accepts.
             """
             ...
 
@@ -290,7 +292,7 @@ class MirrorServiceClient(ConnectClient, service=MirrorService):
             """
             AppendLateBatch appends records that the source has beyond the copy to the same partition of a
             promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-            `late_end_offsets`, or the call fails with CONFLICT.
+            `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
             """
             ...
 
@@ -346,7 +348,8 @@ class MirrorServiceSync(Protocol):
 
     def report_mirror(self, request: ReportMirrorRequest, ctx: RequestContext[ReportMirrorRequest, ReportMirrorResponse], /) -> ReportMirrorResponse:
         """
-        ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+        ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+        mirror's retention. It also stores the gaps that an operator accepts.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -371,7 +374,7 @@ class MirrorServiceSync(Protocol):
         """
         AppendLateBatch appends records that the source has beyond the copy to the same partition of a
         promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-        `late_end_offsets`, or the call fails with CONFLICT.
+        `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -503,7 +506,8 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
             timeout_ms: int | None = None,
         ) -> ReportMirrorResponse:
             """
-            ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+            ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+            mirror's retention. It also stores the gaps that an operator accepts.
             """
             ...
 
@@ -546,6 +550,6 @@ class MirrorServiceClientSync(ConnectClientSync, service=MirrorServiceSync):
             """
             AppendLateBatch appends records that the source has beyond the copy to the same partition of a
             promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-            `late_end_offsets`, or the call fails with CONFLICT.
+            `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
             """
             ...

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .produce_pb import ProduceError
 
 
-_MirrorPartitionFields: TypeAlias = Literal["partition", "start_offset", "end_offset", "report"]
+_MirrorPartitionFields: TypeAlias = Literal["partition", "start_offset", "end_offset", "report", "accepted_start_offset", "accepted_lag_age"]
 
 class MirrorPartition(Message[_MirrorPartitionFields]):
     """
@@ -61,9 +61,21 @@ class MirrorPartition(Message[_MirrorPartitionFields]):
             ```proto
             optional malachi.v1.MirrorReport report = 4;
             ```
+        accepted_start_offset:
+            An operator has accepted that the source's records before this offset are missing.
+
+            ```proto
+            int64 accepted_start_offset = 5;
+            ```
+        accepted_lag_age:
+            The time since an operator last accepted missing tombstones; unset if none has.
+
+            ```proto
+            optional google.protobuf.Duration accepted_lag_age = 6;
+            ```
     """
 
-    __slots__ = ("partition", "start_offset", "end_offset", "report")
+    __slots__ = ("partition", "start_offset", "end_offset", "report", "accepted_start_offset", "accepted_lag_age")
 
     if TYPE_CHECKING:
 
@@ -74,6 +86,8 @@ class MirrorPartition(Message[_MirrorPartitionFields]):
             start_offset: int = 0,
             end_offset: int | None = None,
             report: MirrorReport | None = None,
+            accepted_start_offset: int = 0,
+            accepted_lag_age: Duration | None = None,
         ) -> None:
             pass
 
@@ -81,8 +95,10 @@ class MirrorPartition(Message[_MirrorPartitionFields]):
         start_offset: int
         end_offset: int
         report: MirrorReport | None
+        accepted_start_offset: int
+        accepted_lag_age: Duration | None
 
-_MirrorReportFields: TypeAlias = Literal["partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy"]
+_MirrorReportFields: TypeAlias = Literal["partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy", "clamped_timestamps"]
 
 class MirrorReport(Message[_MirrorReportFields]):
     """
@@ -136,9 +152,15 @@ class MirrorReport(Message[_MirrorReportFields]):
             ```proto
             bool first_copy = 7;
             ```
+        clamped_timestamps:
+            A copier has clamped timestamps to the years 1970 to 2262. Later reports do not clear this.
+
+            ```proto
+            bool clamped_timestamps = 8;
+            ```
     """
 
-    __slots__ = ("partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy")
+    __slots__ = ("partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy", "clamped_timestamps")
 
     if TYPE_CHECKING:
 
@@ -152,6 +174,7 @@ class MirrorReport(Message[_MirrorReportFields]):
             stop_offset: int = 0,
             stop_text: str = "",
             first_copy: bool = False,
+            clamped_timestamps: bool = False,
         ) -> None:
             pass
 
@@ -162,6 +185,7 @@ class MirrorReport(Message[_MirrorReportFields]):
         stop_offset: int
         stop_text: str
         first_copy: bool
+        clamped_timestamps: bool
 
     class Stop(Enum):
         """
@@ -238,7 +262,7 @@ class MirrorReport(Message[_MirrorReportFields]):
         RECORD_REFUSED = 7
         SOURCE_DENIED = 8
 
-_MirrorFields: TypeAlias = Literal["topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost"]
+_MirrorFields: TypeAlias = Literal["topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost", "late_claim_offsets"]
 
 class Mirror(Message[_MirrorFields]):
     """
@@ -311,9 +335,16 @@ class Mirror(Message[_MirrorFields]):
             ```proto
             bool source_lost = 10;
             ```
+        late_claim_offsets:
+            By partition, the source's offset that the next late batch must reach. It is above the entry in
+            `late_end_offsets` if an append was interrupted, so that its records may be stored.
+
+            ```proto
+            repeated int64 late_claim_offsets = 11 [packed = true];
+            ```
     """
 
-    __slots__ = ("topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost")
+    __slots__ = ("topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost", "late_claim_offsets")
 
     if TYPE_CHECKING:
 
@@ -330,6 +361,7 @@ class Mirror(Message[_MirrorFields]):
             copied_end_offsets: list[int] | None = None,
             late_end_offsets: list[int] | None = None,
             source_lost: bool = False,
+            late_claim_offsets: list[int] | None = None,
         ) -> None:
             pass
 
@@ -343,6 +375,7 @@ class Mirror(Message[_MirrorFields]):
         copied_end_offsets: list[int]
         late_end_offsets: list[int]
         source_lost: bool
+        late_claim_offsets: list[int]
 
 _CreateMirrorRequestFields: TypeAlias = Literal["topic", "source_cluster", "source_topic_id", "start_offsets", "policy", "overrides", "reuse_offsets", "nonce"]
 
@@ -967,7 +1000,7 @@ class AddMirrorPartitionsResponse(Message[_AddMirrorPartitionsResponseFields]):
         ) -> None:
             pass
 
-_ReportMirrorRequestFields: TypeAlias = Literal["topic", "uid", "reports"]
+_ReportMirrorRequestFields: TypeAlias = Literal["topic", "uid", "reports", "settings_age", "accepted_gaps"]
 
 class ReportMirrorRequest(Message[_ReportMirrorRequestFields]):
     """
@@ -994,9 +1027,23 @@ class ReportMirrorRequest(Message[_ReportMirrorRequestFields]):
             ```proto
             repeated malachi.v1.MirrorReport reports = 3;
             ```
+        settings_age:
+            How long ago the copier read settings of the source with which the mirror keeps no less. The
+            mirror's retention and compaction work as of that time. It counts only with a report of partition 0.
+
+            ```proto
+            optional google.protobuf.Duration settings_age = 4;
+            ```
+        accepted_gaps:
+            Instead of `reports`: listed reports with the stop GAP or TOMBSTONES_MISSED. Their partitions
+            continue without what they have missed so far. A later gap stops them again.
+
+            ```proto
+            repeated malachi.v1.MirrorReport accepted_gaps = 5;
+            ```
     """
 
-    __slots__ = ("topic", "uid", "reports")
+    __slots__ = ("topic", "uid", "reports", "settings_age", "accepted_gaps")
 
     if TYPE_CHECKING:
 
@@ -1006,12 +1053,16 @@ class ReportMirrorRequest(Message[_ReportMirrorRequestFields]):
             topic: str = "",
             uid: str = "",
             reports: list[MirrorReport] | None = None,
+            settings_age: Duration | None = None,
+            accepted_gaps: list[MirrorReport] | None = None,
         ) -> None:
             pass
 
         topic: str
         uid: str
         reports: list[MirrorReport]
+        settings_age: Duration | None
+        accepted_gaps: list[MirrorReport]
 
 _ReportMirrorResponseFields: TypeAlias = NoReturn
 
@@ -1267,7 +1318,7 @@ class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
         can_rewind: bool
         only_to_checkpoints: bool
 
-_AppendLateBatchRequestFields: TypeAlias = Literal["topic", "uid", "partition", "batch"]
+_AppendLateBatchRequestFields: TypeAlias = Literal["topic", "uid", "partition", "batch", "accept"]
 
 class AppendLateBatchRequest(Message[_AppendLateBatchRequestFields]):
     """
@@ -1300,9 +1351,16 @@ class AppendLateBatchRequest(Message[_AppendLateBatchRequestFields]):
             ```proto
             bytes batch = 4;
             ```
+        accept:
+            The risks that the caller accepts. A topic that is compacted, has a key index or has erased a key
+            needs `older-values`.
+
+            ```proto
+            repeated string accept = 5;
+            ```
     """
 
-    __slots__ = ("topic", "uid", "partition", "batch")
+    __slots__ = ("topic", "uid", "partition", "batch", "accept")
 
     if TYPE_CHECKING:
 
@@ -1313,6 +1371,7 @@ class AppendLateBatchRequest(Message[_AppendLateBatchRequestFields]):
             uid: str = "",
             partition: int = 0,
             batch: bytes = b"",
+            accept: list[str] | None = None,
         ) -> None:
             pass
 
@@ -1320,6 +1379,7 @@ class AppendLateBatchRequest(Message[_AppendLateBatchRequestFields]):
         uid: str
         partition: int
         batch: bytes
+        accept: list[str]
 
 _AppendLateBatchResponseFields: TypeAlias = Literal["next_offset", "record_count"]
 
@@ -1361,7 +1421,7 @@ class AppendLateBatchResponse(Message[_AppendLateBatchResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb7\x01\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06reportB\r\n\x0b_end_offset"\xc5\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText\x12\x1d\n\nfirst_copy\x18\x07 \x01(\x08R\tfirstCopy"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xa1\x03\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets\x12(\n\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n\x0bsource_lost\x18\n \x01(\x08R\nsourceLost"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"Q\n\x12CheckMirrorRequest\x12;\n\x08creation\x18\x01 \x01(\x0b2\x1f.malachi.v1.CreateMirrorRequestR\x08creation"\x15\n\x13CheckMirrorResponse"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"\xab\x01\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted\x128\n\ncheckpoint\x18\x04 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\ncheckpoint"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"q\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets"\x8c\x01\n\x19RewindMirrorGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12.\n\x13only_to_checkpoints\x18\x04 \x01(\x08R\x11onlyToCheckpoints"\x99\x01\n\x0cRewoundGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n\x07offsets\x18\x02 \x01(\x03R\x07offsets\x12)\n\x10lacks_checkpoint\x18\x03 \x01(\x08R\x0flacksCheckpoint\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error"\x9d\x01\n\x1aRewindMirrorGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n\ncan_rewind\x18\x02 \x01(\x08R\tcanRewind\x12.\n\x13only_to_checkpoints\x18\x03 \x01(\x08R\x11onlyToCheckpoints"t\n\x16AppendLateBatchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x04 \x01(\x0cR\x05batch"]\n\x17AppendLateBatchResponse\x12\x1f\n\x0bnext_offset\x18\x01 \x01(\x03R\nnextOffset\x12!\n\x0crecord_count\x18\x02 \x01(\x05R\x0brecordCount2\xfb\x06\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse"\x03\x90\x02\x01\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n\x0fAppendLateBatch\x12".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb0\x02\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06report\x122\n\x15accepted_start_offset\x18\x05 \x01(\x03R\x13acceptedStartOffset\x12C\n\x10accepted_lag_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\x0eacceptedLagAgeB\r\n\x0b_end_offset"\xf4\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText\x12\x1d\n\nfirst_copy\x18\x07 \x01(\x08R\tfirstCopy\x12-\n\x12clamped_timestamps\x18\x08 \x01(\x08R\x11clampedTimestamps"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xcf\x03\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets\x12(\n\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n\x0bsource_lost\x18\n \x01(\x08R\nsourceLost\x12,\n\x12late_claim_offsets\x18\x0b \x03(\x03R\x10lateClaimOffsets"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"Q\n\x12CheckMirrorRequest\x12;\n\x08creation\x18\x01 \x01(\x0b2\x1f.malachi.v1.CreateMirrorRequestR\x08creation"\x15\n\x13CheckMirrorResponse"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"\xab\x01\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted\x128\n\ncheckpoint\x18\x04 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\ncheckpoint"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"\xee\x01\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports\x12<\n\x0csettings_age\x18\x04 \x01(\x0b2\x19.google.protobuf.DurationR\x0bsettingsAge\x12=\n\raccepted_gaps\x18\x05 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x0cacceptedGaps"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets"\x8c\x01\n\x19RewindMirrorGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12.\n\x13only_to_checkpoints\x18\x04 \x01(\x08R\x11onlyToCheckpoints"\x99\x01\n\x0cRewoundGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n\x07offsets\x18\x02 \x01(\x03R\x07offsets\x12)\n\x10lacks_checkpoint\x18\x03 \x01(\x08R\x0flacksCheckpoint\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error"\x9d\x01\n\x1aRewindMirrorGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n\ncan_rewind\x18\x02 \x01(\x08R\tcanRewind\x12.\n\x13only_to_checkpoints\x18\x03 \x01(\x08R\x11onlyToCheckpoints"\x8c\x01\n\x16AppendLateBatchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x04 \x01(\x0cR\x05batch\x12\x16\n\x06accept\x18\x05 \x03(\tR\x06accept"]\n\x17AppendLateBatchResponse\x12\x1f\n\x0bnext_offset\x18\x01 \x01(\x03R\nnextOffset\x12!\n\x0crecord_count\x18\x02 \x01(\x05R\x0brecordCount2\xfb\x06\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse"\x03\x90\x02\x01\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n\x0fAppendLateBatch\x12".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         common_pb.desc(),

@@ -26,9 +26,6 @@ const Running = v1.MirrorReport_STOP_UNSPECIFIED
 
 // Config is what the operator allows.
 type Config struct {
-	// AcceptGap continues past records that the source deletes before they are copied, including
-	// tombstones.
-	AcceptGap bool
 	// Skips are the offsets of records or batches to leave out if they cannot be stored.
 	Skips []int64
 }
@@ -64,7 +61,11 @@ type Machine struct {
 	isFirstCopy   bool  // no copier has caught up yet
 	hasMovedGroup bool  // as in Stored
 	acceptedStart int64 // offsets below it may be missing
-	acceptedLag   bool  // see TakeAcceptedLag
+
+	acceptedLag storage.Time // tombstones from before it may be missing
+	missedAt    storage.Time // of the last stop for tombstones
+
+	hasClamped, isClampReported bool
 
 	caughtUp       storage.Time
 	hasCaughtUp    bool
@@ -91,7 +92,7 @@ func (m *Machine) Next() Step {
 		step.Action = ReadLast
 	case !m.hasBounds || m.IsHalted():
 		step.Action = ReadBounds
-	case m.pending >= maxPending:
+	case m.pending >= maxPending, m.hasClamped && !m.isClampReported:
 		step.Action = Wait
 	default:
 		step.Action, step.Skips = Fetch, m.cfg.Skips
@@ -170,6 +171,7 @@ func (m *Machine) SetEnd(s Stored) {
 		m.isFirstCopy = false
 	}
 	m.hasMovedGroup = s.HasMovedGroup
+	m.accept(s.Accepted)
 	// The record that showed the difference may be gone by now.
 	if s.Report.Stop == v1.MirrorReport_DIVERGED {
 		m.halt(s.Report.Stop, s.Report.StopOffset)
@@ -187,6 +189,18 @@ func (m *Machine) SetEnd(s Stored) {
 	}
 }
 
+// accept ends a stop that the operator has accepted.
+func (m *Machine) accept(a mirror.Acceptance) {
+	m.acceptedStart = max(m.acceptedStart, a.Start)
+	m.acceptedLag = a.LagTime
+	coversGap := m.stop == v1.MirrorReport_GAP && m.stopOffset <= a.Start
+	coversLag := m.stop == v1.MirrorReport_TOMBSTONES_MISSED && m.missedAt < a.LagTime
+	if coversGap || coversLag {
+		m.stop, m.stopOffset = Running, 0
+		m.Suspect()
+	}
+}
+
 // SetLast takes the result of ReadLast: NoMark if the mirror has no record.
 func (m *Machine) SetLast(step Step, last Mark) {
 	if step.round != m.round {
@@ -201,9 +215,9 @@ func (m *Machine) SetLast(step Step, last Mark) {
 
 // acceptsGap reports whether the copy may continue at the source's start. A first copy begins with
 // the records that the source deletes next. Unless a group consumes it, leaving those out is the
-// same as having begun later.
+// same as having begun later. That is always so if the source has finished with the records.
 func (m *Machine) acceptsGap() bool {
-	return m.cfg.AcceptGap || m.isNew || (m.isFirstCopy && !m.hasMovedGroup)
+	return m.isNew || ((m.isFirstCopy || m.source.IsPurged) && !m.hasMovedGroup)
 }
 
 // SetBounds takes the result of ReadBounds, and returns a span of unused offsets to append.
@@ -264,14 +278,16 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 		m.stop, m.stopOffset = Running, 0
 	}
 	if m.mayHaveMissedTombstones(f) {
-		if !m.cfg.AcceptGap {
-			m.halt(v1.MirrorReport_TOMBSTONES_MISSED, 0)
-			return Span{}
-		}
-		m.caughtUp = f.Sent // it is reported, so a later run does not stop for the same lag
-		m.acceptedLag = true
+		m.halt(v1.MirrorReport_TOMBSTONES_MISSED, 0)
+		m.missedAt = f.Sent
+		return Span{}
 	}
 	m.hasChecked = true
+	// The report precedes the records, so that no crash can hide from a promotion that they differ.
+	if f.HasClamped && !m.isClampReported {
+		m.hasClamped = true
+		return Span{}
+	}
 	// A fetch can be empty only because other partitions have filled the response.
 	if f.End > m.next || f.Bounds.Stable <= m.next {
 		m.isNew = false
@@ -285,14 +301,6 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 		m.halt(v1.MirrorReport_RECORD_REFUSED, max(f.End, m.next))
 	}
 	return m.extend(f.End)
-}
-
-// TakeAcceptedLag reports whether AcceptGap has let the copy continue, since the last call,
-// although it may have missed tombstones.
-func (m *Machine) TakeAcceptedLag() bool {
-	accepted := m.acceptedLag
-	m.acceptedLag = false
-	return accepted
 }
 
 // verify reports whether the source still has the history that was copied, as far as it can tell.
@@ -311,13 +319,14 @@ func (m *Machine) verify(want Mark, f Fetched) bool {
 }
 
 // mayHaveMissedTombstones reports whether the source can have removed a tombstone that was never
-// copied. Any such tombstone was written after the copy last caught up.
+// copied. Any such tombstone was written after the copy last caught up, or after an operator
+// accepted its lag.
 func (m *Machine) mayHaveMissedTombstones(f Fetched) bool {
 	if m.last == NoMark {
 		m.emptyAt = f.Sent
 	}
 	window := max(m.source.TombstoneRetention, minTombstoneWindow)
-	return m.source.IsCompacted && f.Bounds.Stable > m.next && f.Sent-max(m.caughtUp, m.emptyAt) > window
+	return m.source.IsCompacted && f.Bounds.Stable > m.next && f.Sent-max(m.caughtUp, m.emptyAt, m.acceptedLag) > window
 }
 
 func (m *Machine) extend(to int64) Span {
@@ -357,13 +366,16 @@ func (m *Machine) noteProgress() {
 // the source has been checked, so that a restart does not hide a stop.
 func (m *Machine) Report() (_ mirror.Report, ok bool) {
 	r := mirror.Report{SourceEnd: m.bounds.High, CaughtUp: m.caughtUp, Stop: m.stop, StopOffset: m.stopOffset}
-	r.IsFirstCopy = m.isFirstCopy
+	r.IsFirstCopy, r.HasClamped = m.isFirstCopy, m.hasClamped
 	// Only the stored report tells the next copier of a loss, so no other stop may replace it.
 	if m.source.Stop != Running && !IsLoss(m.stop) {
 		r.Stop, r.StopOffset = m.source.Stop, 0
 	}
 	return r, m.hasStarted && (m.hasChecked || m.source.Stop != Running)
 }
+
+// Reported takes a result of Report that the brokers have stored.
+func (m *Machine) Reported(r mirror.Report) { m.isClampReported = m.isClampReported || r.HasClamped }
 
 // End returns the last known committed end of the mirror.
 func (m *Machine) End() int64 { return m.end }

@@ -148,15 +148,27 @@ func TestMirrorHasTheSourcesRecordsOrStops(t *testing.T) {
 }
 
 func TestLagBeyondTheTombstoneRetentionStops(t *testing.T) {
-	for _, accepts := range []bool{false, true} {
-		m := New(Config{AcceptGap: accepts})
-		m.SetSource(Source{IsKnown: true, IsCompacted: true, TombstoneRetention: 60 * second})
-		m.SetEnd(Stored{End: 1, IsReported: true})
-		m.SetLast(m.Next(), Mark{})
-		m.SetBounds(m.Next(), Bounds{0, 5, 5})
-		span := m.SetFetched(m.Next(), Fetched{Sent: 61 * second, Bounds: Bounds{0, 5, 5}, End: 5, Last: NoMark})
-		if r, _ := m.Report(); span.IsEmpty() == accepts || (r.Stop == Running) != accepts {
-			t.Errorf("AcceptGap %v: span %v, stop %v", accepts, span, r.Stop)
+	m, bounds := New(Config{}), Bounds{0, 9, 9}
+	m.SetSource(Source{IsKnown: true, IsCompacted: true, TombstoneRetention: 60 * second})
+	m.SetEnd(Stored{End: 1, IsReported: true})
+	m.SetLast(m.Next(), Mark{})
+	for _, c := range []struct {
+		accepted, sent storage.Time
+		copies         bool
+	}{{0, 61, false}, {100, 110, true}, {100, 160, true}, {100, 161, false}, {100, 170, false}, {200, 210, true}} {
+		m.SetEnd(Stored{End: m.End(), IsReported: true, Accepted: mirror.Acceptance{LagTime: c.accepted * second}})
+		if step := m.Next(); step.Action == ReadBounds {
+			m.SetBounds(step, bounds)
+		}
+		var span Span
+		if step := m.Next(); step.Action == Fetch {
+			span = m.SetFetched(step, Fetched{Sent: c.sent * second, Bounds: bounds, End: m.End() + 1})
+		}
+		if r, _ := m.Report(); span.IsEmpty() == c.copies || (r.Stop == Running) != c.copies {
+			t.Fatalf("%+v: got the span %v and the stop %v", c, span, r.Stop)
+		}
+		if c.copies {
+			m.Appended(span)
 		}
 	}
 }
@@ -207,18 +219,33 @@ func TestPromotionWaitsForEqualEndsThatStandStill(t *testing.T) {
 }
 
 func TestLaterGapIsCrossedOnlyWithConsent(t *testing.T) {
-	for _, accepts := range []bool{false, true} {
-		m := New(Config{AcceptGap: accepts})
-		m.SetSource(Source{IsKnown: true})
-		m.SetEnd(Stored{End: 1, IsReported: true})
-		m.SetLast(m.Next(), NoMark)
-		m.SetBounds(m.Next(), Bounds{0, 5, 5})
-		m.Appended(m.SetFetched(m.Next(), Fetched{Bounds: Bounds{0, 5, 5}, End: 5, Found: NoMark, Last: NoMark}))
+	m := start()
+	m.SetEnd(Stored{End: 5, IsReported: true})
+	m.SetLast(m.Next(), NoMark)
+	for _, c := range []struct {
+		accepted, start int64
+		want            Span
+	}{{0, 8, Span{}}, {7, 8, Span{}}, {8, 8, Span{5, 8}}, {8, 9, Span{}}} {
+		m.SetEnd(Stored{End: m.End(), IsReported: true, Accepted: mirror.Acceptance{Start: c.accepted}})
 		m.Suspect()
-		span := m.SetBounds(m.Next(), Bounds{8, 9, 9})
-		r, _ := m.Report()
-		if (span == Span{5, 8}) != accepts || (r.Stop == Running) != accepts {
-			t.Errorf("AcceptGap %v: span %v, stop %v", accepts, span, r.Stop)
+		span := m.SetBounds(m.Next(), Bounds{c.start, 20, 20})
+		if r, _ := m.Report(); span != c.want || (r.Stop == Running) == span.IsEmpty() {
+			t.Fatalf("%+v: got the span %v and the stop %v", c, span, r.Stop)
+		}
+		if !span.IsEmpty() {
+			m.Appended(span)
+		}
+	}
+}
+
+func TestPurgedRecordsAreLeftOutUnlessAGroupHasMoved(t *testing.T) {
+	for _, hasMoved := range []bool{false, true} {
+		m := New(Config{})
+		m.SetSource(Source{IsKnown: true, IsPurged: true})
+		m.SetEnd(Stored{End: 5, IsReported: true, HasMovedGroup: hasMoved})
+		m.SetLast(m.Next(), NoMark)
+		if span := m.SetBounds(m.Next(), Bounds{8, 9, 9}); span.IsEmpty() != hasMoved {
+			t.Errorf("a group has moved: %t, and the span is %v", hasMoved, span)
 		}
 	}
 }
@@ -249,17 +276,19 @@ func TestOnlyAFirstCopyWithoutConsumersFollowsTheSourcesStart(t *testing.T) {
 	}
 }
 
-func TestAcceptedLagCanRecur(t *testing.T) {
-	m, bounds := New(Config{AcceptGap: true}), Bounds{0, 9, 9}
-	m.SetSource(Source{IsKnown: true, IsCompacted: true})
-	m.SetEnd(Stored{End: 1, IsReported: true})
-	m.SetLast(m.Next(), Mark{})
-	m.SetBounds(m.Next(), bounds)
-	for end := int64(2); end < 5; end++ {
-		span := m.SetFetched(m.Next(), Fetched{Sent: storage.Time(end) * 60 * second, Bounds: bounds, End: end})
-		if span.To != end || !m.TakeAcceptedLag() {
-			t.Fatalf("the fetch up to %d gives %v", end, span)
-		}
-		m.Appended(span)
+func TestClampedTimestampsAreReportedBeforeTheyAreCopied(t *testing.T) {
+	m := start()
+	m.SetEnd(Stored{IsReported: true})
+	m.SetLast(m.Next(), NoMark)
+	fetched := Fetched{Bounds: Bounds{0, 5, 5}, End: 5, HasClamped: true}
+	m.SetBounds(m.Next(), fetched.Bounds)
+	span := m.SetFetched(m.Next(), fetched)
+	r, ok := m.Report()
+	if !span.IsEmpty() || !ok || !r.HasClamped || m.Next().Action != Wait {
+		t.Fatalf("got the span %v, the report %+v and the step %+v, want only the report", span, r, m.Next())
+	}
+	m.Reported(r)
+	if span := m.SetFetched(m.Next(), fetched); span != (Span{0, 5}) {
+		t.Errorf("after the report, got the span %v, want all records", span)
 	}
 }

@@ -11,7 +11,7 @@ type Action uint8
 
 // The actions, with the methods that take their results.
 const (
-	Wait       Action = iota // for an append, or for SetSource
+	Wait       Action = iota // for an append, SetSource or Reported
 	ReadEnd                  // of the mirror: SetEnd
 	ReadLast                 // the mirror's last record before From: SetLast
 	ReadBounds               // of the source: SetBounds
@@ -77,6 +77,7 @@ type Stored struct {
 	IsReported bool
 	// HasMovedGroup means that a group has committed to the mirror.
 	HasMovedGroup bool
+	Accepted      mirror.Acceptance
 }
 
 // Source is what the source's metadata says about a partition.
@@ -89,6 +90,8 @@ type Source struct {
 	IsCompacted         bool
 	// TombstoneRetention is delete.retention.ms.
 	TombstoneRetention storage.Time
+	// IsPurged means that the source deletes only records that their sole consumer has processed.
+	IsPurged bool
 }
 
 // Identity is what a source shows under a mirror's name.
@@ -127,4 +130,6 @@ type Fetched struct {
 	Found, Last Mark
 	// IsRefused means that the record or batch at End cannot be stored.
 	IsRefused bool
+	// HasClamped means that a record gets another timestamp.
+	HasClamped bool
 }

@@ -144,7 +144,8 @@ type MirrorServiceClient interface {
 	// AddMirrorPartitions raises a mirror's number of partitions. New ones start at offset 0. After an
 	// error, some may have been added, and a repeated call continues.
 	AddMirrorPartitions(context.Context, *v1.AddMirrorPartitionsRequest) (*v1.AddMirrorPartitionsResponse, error)
-	// ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+	// ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+	// mirror's retention. It also stores the gaps that an operator accepts.
 	ReportMirror(context.Context, *v1.ReportMirrorRequest) (*v1.ReportMirrorResponse, error)
 	// PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
@@ -157,7 +158,7 @@ type MirrorServiceClient interface {
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-	// `late_end_offsets`, or the call fails with CONFLICT.
+	// `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
 	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
@@ -186,7 +187,8 @@ type MirrorServiceHandler interface {
 	// AddMirrorPartitions raises a mirror's number of partitions. New ones start at offset 0. After an
 	// error, some may have been added, and a repeated call continues.
 	AddMirrorPartitions(context.Context, *v1.AddMirrorPartitionsRequest) (*v1.AddMirrorPartitionsResponse, error)
-	// ReportMirror stores what a copier knows of the source, for ListMirrors and the metrics.
+	// ReportMirror stores what a copier knows of the source, for ListMirrors, the metrics and the
+	// mirror's retention. It also stores the gaps that an operator accepts.
 	ReportMirror(context.Context, *v1.ReportMirrorRequest) (*v1.ReportMirrorResponse, error)
 	// PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
@@ -199,7 +201,7 @@ type MirrorServiceHandler interface {
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
-	// `late_end_offsets`, or the call fails with CONFLICT.
+	// `late_end_offsets`, and reach its entry in `late_claim_offsets`, or the call fails with CONFLICT.
 	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
