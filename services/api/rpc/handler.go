@@ -109,7 +109,7 @@ func Handler(s Services, d Deps) http.Handler {
 	handler := assignRequestID(watchRefusals(s, d.Origins,
 		d.Hosts.Restrict(
 			stall.GuardStreams(guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				// Also in the 404 for an unknown call, which clients would otherwise take for a proxy's.
+				// Also in a 404, which clients would otherwise take for a proxy's.
 				if d.Cluster != "" {
 					w.Header().Set(codec.ClusterHeader, d.Cluster)
 				}
