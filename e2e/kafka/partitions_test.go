@@ -264,7 +264,7 @@ func TestOffsetsSurviveCompactionAndRestore(t *testing.T) {
 			r.Partition = int32(partition)
 		}
 		kept.add(c.send(all...)[200-keys+1:]...)
-		kept[place{int32(partition), 201}] = "" // the marker of key 0 follows a control batch
+		kept[place{int32(partition), 202}] = "" // the marker of key 0 follows two control batches
 	}
 	testcluster.Call(t, c.native.Compaction().EraseKey,
 		&v1.EraseKeyRequest{Topic: "t", Key: &v1.Payload{Form: &v1.Payload_Text{Text: "0"}}})

@@ -109,6 +109,9 @@ func (r *run) startCluster() {
 	req := &v1.CreateTopicRequest{Name: topic, Nonce: "n"}
 	if r.client == "kafka" || r.read == "kafka" {
 		req.KafkaPartitions = int32(r.ranges)
+		if r.client != "kafka" {
+			req.Partitioner = "xxhash" // so that a native producer sends each batch to its primary
+		}
 	} else {
 		req.InitialRanges = int32(r.ranges)
 	}
