@@ -14,7 +14,7 @@ func (v *View) findSettingsTime(t *metadata.Topic) storage.Time {
 		return 0
 	}
 	report, _ := mirror.FindReport(v.CachedGroup(metadata.GroupID{Topic: t.UID, Name: mirror.ReportGroup}), 0)
-	// A copier changes the settings before it reports their time, so t must be as new as the report.
+	// A copier changes the settings before it reports their time, so t must not be the older one.
 	if cached, exists := v.CachedTopicByUID(t.UID); !exists || cached.MetaVersion != t.MetaVersion {
 		return t.CreateTime
 	}
