@@ -238,19 +238,22 @@ func (p *plan) findHorizon(r *rangePlan) {
 	r.whole = r.State == metadata.RangeSealed
 }
 
-// findScanEnd applies the compaction lag. Records that a pass does not scan neither supersede
-// others nor are superseded.
+// findScanEnd applies the compaction lag, as of the time until which the policy is known. Records
+// that a pass does not scan neither supersede others nor are superseded.
 func (p *plan) findScanEnd(r *rangePlan) {
 	r.scanEnd = r.horizon
 	lag := p.topic.Overrides.Declared.CompactionLag()
-	if lag == 0 || !p.policy.Compaction {
+	if (lag == 0 && p.policy.KnownUntil == 0) || !p.policy.Compaction {
 		return
 	}
 	end := r.FirstDirty()
 	r.lagging = slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return p.byID[from.Range].lagging })
 	for _, seg := range r.Sealed {
 		if !r.lagging && seg.End.Holds(end) {
-			if r.lagging = !p.hasElapsed(seg.SealTime, lag); !r.lagging {
+			// An operator who requests a pass confirms the settings.
+			isRequested := seg.Base < r.Compaction.Wanted
+			r.lagging = !p.hasElapsed(seg.SealTime, lag) || (!isRequested && !p.isKnownAfter(seg.SealTime, lag))
+			if !r.lagging {
 				end = seg.End.Next()
 			}
 		}
@@ -307,6 +310,16 @@ func (p *plan) hasElapsed(since storage.Time, d time.Duration) bool {
 		p.next = min(p.next, end)
 	}
 	return end <= p.now
+}
+
+// isKnownAfter reports whether the policy is known until d after a time. If not, it schedules
+// another plan, like hasElapsed.
+func (p *plan) isKnownAfter(since storage.Time, d time.Duration) bool {
+	isKnown := p.policy.IsKnownAt(since.Add(storage.Time(d)))
+	if !isKnown {
+		p.next = min(p.next, p.now.Add(storage.Time(tiering.KnownInterval)))
+	}
+	return isKnown
 }
 
 // planErasures takes the pending erasures, up to the first one that must wait.
@@ -386,7 +399,8 @@ func (p *plan) mayPurgeTombstones(r *rangePlan) bool {
 		return false
 	}
 	// A group that missed a tombstone would keep the deleted key, and get no gap (INV-K3).
-	return p.hasElapsed(aging.Time, retention.Value) && !p.hasGroupBefore(r, aging.Before)
+	return p.hasElapsed(aging.Time, retention.Value) && p.isKnownAfter(aging.Time, retention.Value) &&
+		!p.hasGroupBefore(r, aging.Before)
 }
 
 // mayStartAgain limits how often passes start automatically, unless they have a backlog.
