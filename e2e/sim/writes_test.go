@@ -225,8 +225,9 @@ func (r *run) eraseAtLimit(s step) string {
 		settings.SegmentMaxAge = durationpb.New(time.Hour)
 	}
 	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: name})
-	call(r, r.admin.CreateTopic,
-		&v1.CreateTopicRequest{Name: name, Nonce: name, Policy: name, KafkaPartitions: int32(number(s[1]))})
+	call(r, r.admin.CreateTopic, &v1.CreateTopicRequest{
+		Name: name, Nonce: name, Policy: name, KafkaPartitions: int32(number(s[1])), Partitioner: "xxhash",
+	})
 	var written []client.Record
 	value := []byte(strings.Repeat(".", segmentMaxBytes/records)) // a limit cannot be less than a segment
 	for i := range records {
