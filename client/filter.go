@@ -57,7 +57,7 @@ func matchRecord(f *filter.Filter, r *Record) bool {
 	if f != nil && (len(f.Headers) > 0 || f.DecodedKey != nil) {
 		stored.Headers = toStoredHeaders(r.Headers)
 	}
-	return f.Match(&stored)
+	return f.Match(&stored, storage.Time(r.AppendTime.UnixNano()))
 }
 
 func toStoredHeaders(headers []Header) (out []batch.RecordHeader) {
@@ -93,7 +93,9 @@ func (f *Filter) compile() (*filter.Filter, error) {
 			return nil, fmt.Errorf("the filter has a DecodedKey, but no MatchKey: %w", ErrInvalid)
 		}
 		out.DecodedKey = f.DecodedKey
-		out.MatchKey = func(r *batch.Record) bool { return match(new(toRecord(r, time.Time{}))) }
+		out.MatchKey = func(r *batch.Record, appended storage.Time) bool {
+			return match(new(toRecord(r, time.Unix(0, int64(appended)))))
+		}
 	}
 	return out, out.Check()
 }

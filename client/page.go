@@ -87,7 +87,7 @@ func (p *pageReader) readItem() bool {
 		case !p.decoder.Next(&p.raw):
 			p.closeBatch(p.decoder.Err())
 		default:
-			if p.end = p.decoder.Offset() + 1; p.end > p.from && p.filter.Match(&p.raw) {
+			if p.end = p.decoder.Offset() + 1; p.end > p.from && p.filter.Match(&p.raw, p.decoder.AppendTime()) {
 				p.record = toRecord(&p.raw, time.Unix(0, int64(p.decoder.AppendTime())))
 				p.record.setPlace(p.partition, p.base, p.end-1)
 				if p.ids {

@@ -11,6 +11,7 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -81,7 +82,9 @@ func toDecoded(m *malachiv1.FetchedRecord) *Decoded {
 // applyDecode makes the consumer's own filter search the text that the broker searches.
 func (c *Consumer) applyDecode() {
 	if c.cfg.Decode != nil && c.filter != nil && len(c.filter.Contains) > 0 {
-		c.filter.Decode = func(r *batch.Record) []byte { return c.cfg.Decode(new(toRecord(r, time.Time{}))) }
+		c.filter.Decode = func(r *batch.Record, appended storage.Time) []byte {
+			return c.cfg.Decode(new(toRecord(r, time.Unix(0, int64(appended)))))
+		}
 	}
 }
 

@@ -247,14 +247,15 @@ test("an erasure keeps the schema's header, and does not move on to another type
   await expect(ui.dialog).toContainText("Erasure 1 has started");
 });
 
-test("producing Avro's bytes warns of their length", async ({ ui, cluster }) => {
+test("Avro's bytes are produced without a warning", async ({ ui, cluster }) => {
   await cluster.addTopic("avro.bytes");
   await register(cluster, "avro.bytes-value", '"bytes"');
   await ui.open("/topics/avro.bytes");
   await ui.button("Produce").click();
   await ui.dialog.getByLabel("Value", { exact: true }).fill('"YWI="');
   await ui.dialog.getByRole("button", { name: "Produce" }).click();
-  await expect(ui.dialog).toContainText("written with a length");
+  await expect(ui.dialog).toContainText("was stored");
+  await expect(ui.dialog).not.toContainText("Warning");
 });
 
 test("a plain key is found, with the broker's warning about the registry", async ({ ui, page, cluster }) => {

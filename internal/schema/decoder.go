@@ -30,6 +30,9 @@ type Compiled struct {
 	Weight int
 	// TypeName is set by Decoder.AppendJSON. See TypeNamer.
 	TypeName string
+	// LengthBefore is the append time before which a payload can start with its length. It is 0
+	// unless the whole schema is Avro's bytes: see length.go.
+	LengthBefore storage.Time
 }
 
 // lookupError is an error of Decoder.Find.
@@ -52,6 +55,8 @@ type Decoder struct {
 	// FindLatest, if not nil, returns the latest version of a subject. Its Schema is nil if the
 	// caller sees no such subject. It is not asked again after an error.
 	FindLatest func(subject string) (Compiled, error)
+	// Appended is the append time of the record that is decoded next. The caller sets it.
+	Appended storage.Time
 	// Steps is the work so far.
 	Steps int
 
@@ -87,7 +92,7 @@ func (d *Decoder) Resolve(data []byte, headers []batch.RecordHeader, header stri
 		return nil, found.Compiled, found.err
 	}
 	payload, err := frame.payloadFor(found.Type)
-	return payload, found.Compiled, err
+	return found.dropLength(payload, d.Appended), found.Compiled, err
 }
 
 // findLatest returns only errors for which IsPending is true.

@@ -421,7 +421,7 @@ func (b *Broker) newTransactions(appender *produce.Service) *transactions.Servic
 }
 
 func (b *Broker) newSchemas() *schemas.Service {
-	deps := schemas.Deps{Store: b.cp}
+	deps := schemas.Deps{Store: b.cp, RawBytesTime: func() storage.Time { return b.cp.CachedState().RawBytesTime() }}
 	if b.cfg.SchemaRegistry.URL != "" {
 		other := outsideregistry.New(b.cfg.SchemaRegistry, b.deps.Network.Dial, b.log)
 		context.AfterFunc(b.backgroundCtx, other.Close)

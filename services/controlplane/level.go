@@ -62,6 +62,9 @@ var errPolicyBlocksLevel = errors.New("change the policy first")
 // raiseLevel needs the state from a linearizable read.
 func (c *Core) raiseLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	raise := &root.SetLevel{Expect: st.Level, To: to}
+	if to >= storage.LevelConfluentBytes {
+		raise.Time = c.now()
+	}
 	if to > st.Level {
 		if older := listOlderBrokers(st, to); older != "" {
 			return fmt.Errorf("these brokers last ran a version without it: %s; restart them with a newer version, "+

@@ -45,7 +45,8 @@ func (s *Service) startDecoding(ctx context.Context, topic string, r *request) *
 	// available, so that it can wait for the schema instead of passing them.
 	f, defers := *r.Filter, r.encoding == v1.Encoding_RAW
 	if d.searches {
-		f.Decode = func(r *batch.Record) []byte {
+		f.Decode = func(r *batch.Record, appended storage.Time) []byte {
+			d.decoder.Appended = appended
 			text, _, err := d.decode(r.Value, r.Headers, schema.ValueHeader, true)
 			if defers && schema.IsPending(err) {
 				return f.Contains
@@ -56,7 +57,10 @@ func (s *Service) startDecoding(ctx context.Context, topic string, r *request) *
 	d.report.MatchedKeys = hasKey
 	if hasKey {
 		d.key = schema.Key{Text: f.DecodedKey, Topic: topic}
-		f.MatchKey = func(r *batch.Record) bool { return d.matchKey(r, defers) }
+		f.MatchKey = func(r *batch.Record, appended storage.Time) bool {
+			d.decoder.Appended = appended
+			return d.matchKey(r, defers)
+		}
 	}
 	f.IsSpent, r.Filter = d.isSpent, &f
 	return d
@@ -122,6 +126,7 @@ func (d *decoding) apply(m *filter.Match) (uses schemaUses, allocated int) {
 	if d == nil || !d.replaces {
 		return uses, 0
 	}
+	d.decoder.Appended = m.AppendTime
 	replace := func(data *[]byte, header string, counts bool) *v1.SchemaUse {
 		text, s, err := d.decode(*data, m.Headers, header, counts)
 		switch {

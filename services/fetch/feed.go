@@ -325,7 +325,7 @@ func (b *pageBuilder) addFromWindow(from *window.Batch, p *frontier.Position) er
 // may pass it. Otherwise the page is full, or there is an error.
 func (b *pageBuilder) addIfMatch(from *window.Batch, m filter.Match) (bool, error) {
 	cost := max(m.Bytes(), 1)
-	if b.opts.Filter.Match(&m.Record) {
+	if b.opts.Filter.Match(&m.Record, m.AppendTime) {
 		// A read of the log reserves whole batches, which limits how many pages are built at once.
 		// Here, thousands of feeds can wake together, and a small record is mostly its message.
 		if ok, err := b.feed.page.reserveValues(valuesPerRecord + valuesPerHeader*len(m.Headers)); !ok {

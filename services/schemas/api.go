@@ -25,6 +25,9 @@ func (s *Service) GetSchema(ctx context.Context, req *v1.GetSchemaRequest) (*v1.
 		return nil, err
 	}
 	res := &v1.GetSchemaResponse{Id: int32(k.ID), Type: string(k.Type), Text: source.Text, Version: version}
+	if at := s.deps.RawBytesTime(); at != storage.Never {
+		res.RawBytesTime = rpc.Timestamp(max(at, 1))
+	}
 	size := len(source.Text)
 	for _, r := range source.References {
 		res.References = append(res.References, &v1.ReferencedSchema{Name: r.Name, Text: r.Text})
@@ -56,6 +59,9 @@ func (s *Service) EncodeJson(ctx context.Context, req *v1.EncodeJsonRequest) (*v
 		var b schema.Budget
 		data, err = compiled.AppendPayload(data, text, compiled.TypeName, &b)
 		admission.From(ctx).Charge(b.Steps() * schema.StepBytes)
+	}
+	if err == nil {
+		err = compiled.CheckWritable(data[start:])
 	}
 	if errors.Is(err, storage.ErrInvalid) {
 		return nil, rpc.Fail(v1.Reason_INVALID_RECORD, nil, "the JSON does not fit schema %d: %v", k.ID, err)

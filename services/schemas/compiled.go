@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/avro"
 	"github.com/malachilog/malachi/internal/schema/formats"
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/api/admission"
@@ -70,7 +71,11 @@ func (s *Service) compile(ctx context.Context, k *Known) (schema.Compiled, error
 	e := s.compiled.load(ctx, k, func(e *compiledEntry, source *schema.Source) {
 		e.schema, e.err = formats.Compile(source)
 	})
-	return schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type, Weight: e.bytes}, e.err
+	compiled := schema.Compiled{Schema: e.schema, ID: k.ID, Type: k.Type, Weight: e.bytes}
+	if avro.IsBytes(e.schema) {
+		compiled.LengthBefore = s.deps.RawBytesTime()
+	}
+	return compiled, e.err
 }
 
 // A filler sets the result of an entry.

@@ -113,10 +113,14 @@ func encodePart(
 	}
 	var b schema.Budget
 	data = schema.AppendPrefix(nil, s.ID)
+	start := len(data)
 	if part == "key" {
 		data, err = schema.AppendKey(data, s.Schema, text, "", &b)
 	} else {
 		data, err = s.AppendPayload(data, text, "", &b)
+	}
+	if err == nil {
+		err = s.CheckWritable(data[start:])
 	}
 	if refusal := chargeWork(ctx, work, &b, len(text), err); refusal != nil {
 		return nil, refusal

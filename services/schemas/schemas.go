@@ -25,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/internal/slots"
+	"github.com/malachilog/malachi/storage"
 )
 
 // Known is a schema that a registry has.
@@ -59,6 +60,8 @@ type Deps struct {
 	Store Store
 	// Outside, if not nil, replaces the built-in registry for all lookups.
 	Outside Registry
+	// RawBytesTime is root.State.RawBytesTime. If it is nil, no record has a length.
+	RawBytesTime func() storage.Time
 }
 
 // Service is safe for concurrent use.
@@ -73,6 +76,9 @@ type Service struct {
 
 // New returns a service.
 func New(deps Deps) *Service {
+	if deps.RawBytesTime == nil {
+		deps.RawBytesTime = func() storage.Time { return 0 }
+	}
 	s := &Service{deps: deps, builtIn: newBuiltIn(deps.Store), registry: deps.Outside}
 	s.compiled.running = slots.New(maxCompilations, errBusy)
 	s.large = slots.New(2*runtime.GOMAXPROCS(0), errBusy)

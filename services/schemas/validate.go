@@ -61,6 +61,7 @@ func (s *Service) NewValidator(ctx context.Context, topic string, keys, values b
 	v, since := &validator{work: workMeter{ticket: admission.From(ctx)}}, time.Now()
 	newPart := func(name, header string) *part {
 		p := &part{service: s, name: name, header: header, subject: topic + "-" + name}
+		p.decoder.Appended = storage.Time(since.UnixNano())
 		p.decoder.Find = func(name schema.Name) (schema.Compiled, error) {
 			k, err := s.find(ctx, name, since, p.isVersion)
 			if err != nil {

@@ -6,18 +6,14 @@ import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
-import { encodeJson, encodeKey, isAvroBytes, useLatestSchema } from "./encode";
-import { exactKeyHint, isHexKey } from "./filter";
+import { encodeJson, encodeKey, useLatestSchema } from "./encode";
+import { exactKeyHint } from "./filter";
 import { resolveTombstones } from "./keys";
 import type { StoredRecord } from "./read";
 import { SubjectField, UncheckedSchema } from "./SubjectField";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
-
-const lengthWarning =
-  "Avro bytes are written with a length, which Confluent's deserializers take for data. " +
-  "The CLI omits it with --raw-bytes.";
 
 /** Stores records, and returns the confirmation. */
 async function produce(topic: string, records: ProducerRecord[], warning?: string): Promise<ReactNode> {
@@ -105,8 +101,6 @@ async function buildRecords(
     const forms = await resolveTombstones(topic, keySubject, key, warn);
     return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
   }
-  const subjects = [key && !isHexKey(key) ? keySubject : "", valueSubject].filter(Boolean);
-  if ((await Promise.all(subjects.map(isAvroBytes))).includes(true)) warn(lengthWarning);
   return [
     {
       ...record,

@@ -25,17 +25,6 @@ export function useLatestSchema(subject: string): UseQueryResult<GetSchemaRespon
   });
 }
 
-/** Reports whether a subject's latest schema is known to be only Avro's bytes. */
-export async function isAvroBytes(subject: string): Promise<boolean> {
-  try {
-    const { type, text } = await schemas.getSchema({ schema: { subject } }, { timeoutMs: lookupMs });
-    const parsed = JSON.parse(text) as string | { type?: unknown };
-    return type === "AVRO" && (typeof parsed === "string" ? parsed : parsed.type) === "bytes";
-  } catch {
-    return false; // a failed lookup must not block a write
-  }
-}
-
 /** Its errors name the part of the record. */
 export async function encodeJson(
   part: "key" | "value",

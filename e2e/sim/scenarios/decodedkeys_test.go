@@ -1,6 +1,7 @@
 package scenarios
 
 import (
+	"fmt"
 	"maps"
 	"net/http"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/schemaclient"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -233,5 +235,21 @@ func TestErasureInAMirrorKeepsItsOffsets(t *testing.T) {
 		if len(found) > 0 {
 			f.t.Errorf("the erased values are in %v", found)
 		}
+	})
+}
+
+func TestAvroBytesFromBeforeTheLevelKeepTheirValue(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelConfluentBytes - 1}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		id := f.register(topic+"-key", schemaclient.Schema{Text: `"bytes"`})
+		key := append(frame(id), "\x04ab"...)
+		f.produceInOrder([]client.Record{{Key: key, Value: []byte("old")}})
+		f.expect(2, "produce t --key BGFi --key-schema t-key --tombstone", "feature level")
+		f.expect(0, fmt.Sprint("cluster level ", storage.LevelConfluentBytes))
+		f.produceInOrder([]client.Record{{Key: key, Value: []byte("new")}})
+		f.Running()[0].Restart()
+		f.expect(0, "get t YWI= --decode", "old")
+		f.expect(0, "get t BGFi --decode", "new")
+		f.expect(0, "consume t --decode --exit-at-end --format %k=%v", `"YWI="=old`, `"BGFi"=new`)
 	})
 }

@@ -21,7 +21,7 @@ type Filter struct {
 	// DecodedKey is a key in any encoding. It needs MatchKey, which reports whether a record has
 	// that key, and is called like Decode.
 	DecodedKey []byte
-	MatchKey   func(*batch.Record) bool
+	MatchKey   func(r *batch.Record, appended storage.Time) bool
 	// Headers must each be present. A nil Value matches any value.
 	Headers []batch.RecordHeader
 	// Contains is a substring of the value. With UnescapeJSON, it may instead be a substring of the
@@ -30,7 +30,7 @@ type Filter struct {
 	UnescapeJSON bool
 	// Decode, if not nil, returns the text in which Contains is looked for, instead of the value.
 	// The Filter is then only as safe for concurrent use as Decode is.
-	Decode func(*batch.Record) []byte
+	Decode func(r *batch.Record, appended storage.Time) []byte
 	// IsSpent, if not nil, reports that a Scanner should call Decode and MatchKey no more.
 	IsSpent func() bool
 	// From (inclusive) and Until (exclusive) bound the producer's timestamp.
@@ -56,8 +56,8 @@ func (f *Filter) Check() error {
 	return nil
 }
 
-// Match reports whether r meets all conditions.
-func (f *Filter) Match(r *batch.Record) bool {
+// Match reports whether r meets all conditions. Only Decode and MatchKey use its append time.
+func (f *Filter) Match(r *batch.Record, appended storage.Time) bool {
 	if f == nil {
 		return true
 	}
@@ -72,12 +72,12 @@ func (f *Filter) Match(r *batch.Record) bool {
 			return false
 		}
 	}
-	if f.DecodedKey != nil && !f.MatchKey(r) {
+	if f.DecodedKey != nil && !f.MatchKey(r, appended) {
 		return false
 	}
 	text := r.Value
 	if f.Decode != nil && len(f.Contains) > 0 {
-		text = f.Decode(r)
+		text = f.Decode(r, appended)
 	}
 	return bytes.Contains(text, f.Contains) || (f.UnescapeJSON && containsUnescaped(text, f.Contains))
 }

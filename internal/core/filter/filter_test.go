@@ -31,7 +31,7 @@ func TestEmptyConditionsDifferFromAbsentOnes(t *testing.T) {
 		{Filter{From: Bound(0, 0)}, batch.Record{}, true},
 		{Filter{Until: Bound(0, 0)}, batch.Record{}, false},
 	} {
-		if got := c.filter.Match(&c.record); got != c.want {
+		if got := c.filter.Match(&c.record, 0); got != c.want {
 			t.Errorf("case %d: got %v", i, got)
 		}
 	}
@@ -73,7 +73,7 @@ func FuzzUnescape(f *testing.F) {
 		text := "absent"
 		err := json.Unmarshal(r.Value, &text)
 		filter := Filter{Contains: []byte(`"` + text + `"`), UnescapeJSON: true}
-		if !filter.Match(r) && err == nil {
+		if !filter.Match(r, 0) && err == nil {
 			t.Errorf("%s does not contain %q", r.Value, text)
 		}
 	})

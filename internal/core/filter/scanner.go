@@ -79,7 +79,7 @@ func (s *Scanner) scan(f *Filter, data []byte, from, to uint32) (indexes []uint3
 		if r.Erase && s.filter.HasKey() && slices.Equal(r.Key, s.filter.Key) {
 			s.marker = int(i)
 		}
-		if s.guessed = i >= from && f.isSpent(); s.guessed || (i >= from && f.Match(&r)) {
+		if s.guessed = i >= from && f.isSpent(); s.guessed || (i >= from && f.Match(&r, pass.AppendTime())) {
 			s.indexes = append(s.indexes, i)
 		}
 	}
@@ -174,10 +174,11 @@ func (s *Scanner) ScanLast(h *batch.Header, data []byte, from, to storage.Offset
 // returns the matches, and the highest index that it has left out, or -1.
 func (s *Scanner) keepLastMatches(candidates []uint32, n int) (matches []uint32, left int) {
 	records := make([]batch.Record, 0, len(candidates))
+	times := make([]storage.Time, 0, len(candidates))
 	pass, r := s.decoder, batch.Record{}
 	for len(records) < len(candidates) && pass.Next(&r) {
 		if pass.Offset() == s.header.Base+storage.Offset(candidates[len(records)]) {
-			records = append(records, r)
+			records, times = append(records, r), append(times, pass.AppendTime())
 			records[len(records)-1].Headers = slices.Clone(r.Headers)
 		}
 	}
@@ -187,7 +188,7 @@ func (s *Scanner) keepLastMatches(candidates []uint32, n int) (matches []uint32,
 			left = int(index)
 			break
 		}
-		if s.filter.Match(&records[i]) {
+		if s.filter.Match(&records[i], times[i]) {
 			matches = append(matches, index)
 		}
 	}

@@ -53,7 +53,7 @@ var values = []struct{ schema, json, payload string }{
 	{`"float"`, `0.1`, "\xcd\xcc\xcc\x3d"},
 	{`"double"`, `"-Infinity"`, "\x00\x00\x00\x00\x00\x00\xf0\xff"},
 	{`"string"`, `"<é\"\n"`, "\x0a<é\"\n"},
-	{`"bytes"`, `"AP8="`, "\x04\x00\xff"},
+	{`"bytes"`, `"AP8="`, "\x00\xff"},
 	{`["null","bytes"]`, `"AP8="`, "\x02\x04\x00\xff"},
 	{`["int","double"]`, `{"double":1}`, "\x02\x00\x00\x00\x00\x00\x00\xf0\x3f"},
 	{`[` + color + `,"string"]`, `{"string":"RED"}`, "\x02\x06RED"},
@@ -80,10 +80,10 @@ var values = []struct{ schema, json, payload string }{
 		`{"first-name":"RED","b":"RED"}`,
 		"\x00\x00",
 	},
-	{`{"type":"bytes","logicalType":"decimal","precision":64,"scale":127}`, `"AQ=="`, "\x02\x01"},
-	{price, `-0.05`, "\x02\xfb"},
-	{price, `1.28`, "\x04\x00\x80"},
-	{price, `-1.28`, "\x02\x80"},
+	{`{"type":"bytes","logicalType":"decimal","precision":64,"scale":127}`, `"AQ=="`, "\x01"},
+	{price, `-0.05`, "\xfb"},
+	{price, `1.28`, "\x00\x80"},
+	{price, `-1.28`, "\x80"},
 	{`{"type":"fixed","name":"D","size":2,"logicalType":"decimal","precision":4}`, `-1`, "\xff\xff"},
 	{annotated("int", "date"), `"1969-12-31"`, "\x01"},
 	{annotated("int", "date"), `2147483647`, "\xfe\xff\xff\xff\x0f"},
@@ -119,29 +119,31 @@ func TestValuesAreDecodedAndEncoded(t *testing.T) {
 	}
 }
 
-func TestBytesWithoutALengthKeepTheirValue(t *testing.T) {
-	for _, c := range []struct{ schema, json, want string }{
-		{`"bytes"`, `"AP8="`, "\x00\xff"}, {`"bytes"`, `"BmFiYw=="`, "\x08\x06abc"}, {`"string"`, `"a"`, "\x02a"},
-		{price, `5.12`, "\x00\x02\x00"}, {price, `-0.05`, "\xfb"}, {price, `1.28`, "\x00\x80"},
+func TestBytesKeepTheirValueInBothForms(t *testing.T) {
+	const raised = 100
+	for _, c := range []struct {
+		schema, payload string
+		appended        storage.Time
+		want            string
+	}{
+		{`"bytes"`, "\x04\x00\xff", raised - 1, `"AP8="`},
+		{`"bytes"`, "\x00\xff", raised - 1, `"AP8="`},
+		{`"bytes"`, "\x00", raised - 1, `""`},
+		{`"bytes"`, "\x80\x00", raised - 1, `"gAA="`},
+		{price, "\x02\xfb", raised - 1, `-0.05`},
+		{`"bytes"`, "\x06abc", raised, `"BmFiYw=="`},
+		{price, "\x02\x00", raised, `5.12`},
 	} {
-		s := compile(t, c.schema)
-		payload, _ := s.AppendPayload(nil, []byte(c.json), "", new(schema.Budget))
-		payload = DropLength(s, payload)
-		got, err := s.AppendJSON(nil, payload, new(schema.Budget))
-		if string(payload) != c.want || string(got) != c.json || s.Validate(payload, new(schema.Budget)) != nil {
-			t.Errorf("%s: %q is %s, %v", c.json, payload, got, err)
+		compiled := schema.Compiled{Schema: compile(t, c.schema), LengthBefore: raised}
+		find := func(schema.Name) (schema.Compiled, error) { return compiled, nil }
+		d := schema.Decoder{Appended: c.appended, Find: find}
+		got, _, err := d.AppendJSON(nil, append(schema.AppendPrefix(nil, 1), c.payload...), nil, "")
+		if string(got) != c.want {
+			t.Errorf("%q at time %d: got %s, %v, want %s", c.payload, c.appended, got, err, c.want)
 		}
-	}
-}
-
-func TestBytesWithALengthKeepTheirValue(t *testing.T) {
-	for _, c := range []struct{ schema, payload, want string }{
-		{`"bytes"`, "\x04\x00\xff", `"AP8="`}, {`"bytes"`, "\x00", `""`}, {`"bytes"`, "\x80\x00", `"gAA="`},
-		{price, "\x02\xfb", `-0.05`}, {price, "\x04\x00\x80", `1.28`},
-	} {
-		s, _ := Compile(&schema.Source{Text: c.schema})
-		if got, err := s.AppendJSON(nil, []byte(c.payload), new(schema.Budget)); string(got) != c.want {
-			t.Errorf("%s, %q: got %s, %v", c.schema, c.payload, got, err)
+		payload, err := compiled.AppendPayload(nil, []byte(c.want), "", new(schema.Budget))
+		if c.appended == raised && string(payload) != c.payload {
+			t.Errorf("%s: got %q, %v, want %q", c.want, payload, err, c.payload)
 		}
 	}
 }

@@ -41,18 +41,12 @@ type decoder struct {
 }
 
 func (d *decoder) readWhole(n *node) error {
-	d.isRaw = n.kind == kindBytes && !hasLength(d.in)
+	d.isRaw = n.kind == kindBytes
 	err := d.read(n)
 	if err == nil && len(d.in) > 0 {
 		err = schema.Mismatchf("%d bytes follow the record", len(d.in))
 	}
 	return err
-}
-
-// hasLength reports whether a payload starts with the length of its rest, in the shortest form.
-func hasLength(payload []byte) bool {
-	length, size := binary.Varint(payload)
-	return size > 0 && length == int64(len(payload)-size) && (size == 1 || payload[size-1] != 0)
 }
 
 func (d *decoder) read(n *node) (err error) {

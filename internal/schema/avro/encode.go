@@ -32,6 +32,10 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 	if err := e.write(n, value); err != nil {
 		return dst, err
 	}
+	if n.kind == kindBytes { // Confluent's serializers omit the length if that is the whole schema
+		_, size := binary.Varint(e.out[len(dst):])
+		return slices.Delete(e.out, len(dst), len(dst)+size), nil
+	}
 	return e.out, nil
 }
 
@@ -39,25 +43,6 @@ func (n *node) AppendPayload(dst, text []byte, _ string, b *schema.Budget) ([]by
 func IsBytes(s schema.Schema) bool {
 	n, isAvro := s.(*node)
 	return isAvro && n.kind == kindBytes
-}
-
-// DropLength turns the result of AppendPayload into the payload of Confluent's serializers. They
-// differ only if the whole schema is Avro's bytes.
-func DropLength(s schema.Schema, payload []byte) []byte {
-	n, isAvro := s.(*node)
-	if !isAvro || n.kind != kindBytes {
-		return payload
-	}
-	_, size := binary.Varint(payload)
-	raw := payload[size:]
-	_, isDecimal := n.logical.(decimalType)
-	for isDecimal && hasLength(raw) { // repeating the sign keeps the value for every reader
-		raw = append([]byte{byte(int8(raw[0]) >> 7)}, raw...)
-	}
-	if hasLength(raw) { // the decoder would drop its start
-		return payload
-	}
-	return raw
 }
 
 // encoder writes decoded JSON.

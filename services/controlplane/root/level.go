@@ -21,7 +21,11 @@ func LevelOf(cmd Command) storage.Level {
 
 // SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised
 // To.
-type SetLevel struct{ Expect, To storage.Level }
+type SetLevel struct {
+	Expect, To storage.Level
+	// Time must be 0 if To is below storage.LevelConfluentBytes.
+	Time storage.Time
+}
 
 func (*SetLevel) requiredLevel() storage.Level { return storage.FirstLevel }
 
@@ -33,11 +37,13 @@ func (c *SetLevel) levelAfter(s *State) storage.Level {
 }
 
 func (c *SetLevel) encodeTo(p *intrav1.RootCommand) {
-	p.Body = &intrav1.RootCommand_SetLevel{SetLevel: &intrav1.SetLevel{Expect: uint32(c.Expect), To: uint32(c.To)}}
+	p.Body = &intrav1.RootCommand_SetLevel{SetLevel: &intrav1.SetLevel{
+		Expect: uint32(c.Expect), To: uint32(c.To), Time: int64(c.Time),
+	}}
 }
 
 func (d *decoder) decodeSetLevel(p *intrav1.SetLevel) *SetLevel {
-	return &SetLevel{Expect: storage.Level(p.Expect), To: storage.Level(p.To)}
+	return &SetLevel{Expect: storage.Level(p.Expect), To: storage.Level(p.To), Time: storage.Time(p.Time)}
 }
 
 func (c *SetLevel) apply(s *State) (*State, Result) {
@@ -55,12 +61,24 @@ func (c *SetLevel) apply(s *State) (*State, Result) {
 	}
 	raised := *s
 	raised.Level = c.To
+	if s.Level < storage.LevelConfluentBytes {
+		raised.rawBytesTime = c.Time
+	}
 	// The version names the cluster's manifest, which has the level.
 	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1)
 	if o, detail := s.validateChangedPolicies(next, ""); o != OutcomeOK {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("at level %d %s", c.To, detail)}
 	}
 	return next, Result{Outcome: OutcomeOK}
+}
+
+// RawBytesTime returns the append time from which a value of the Avro schema "bytes" has no length.
+// It is storage.Never below storage.LevelConfluentBytes.
+func (s *State) RawBytesTime() storage.Time {
+	if s.Level < storage.LevelConfluentBytes {
+		return storage.Never
+	}
+	return s.rawBytesTime
 }
 
 // raisesLevel reports whether c would raise the level of the cluster.

@@ -126,6 +126,8 @@ type State struct {
 	SealingKeys []access.SealingKey
 	// RestoredAccessVersion is the version of Access that RestoreUsers has produced, or 0.
 	RestoredAccessVersion uint64
+	// rawBytesTime is when the cluster reached storage.LevelConfluentBytes.
+	rawBytesTime storage.Time
 
 	policyNonces   []metadata.Nonce // of the newest changes, oldest first
 	bootstrapLevel storage.Level    // 0 if it was below storage.LevelDemand

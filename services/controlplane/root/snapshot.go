@@ -47,6 +47,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.SealingKeys = append(p.SealingKeys, sealingKeyToProto(k))
 	}
 	p.BootstrapLevel, p.BuiltInFactor = uint32(s.st.bootstrapLevel), uint32(s.st.builtInFactor)
+	p.RawBytesTime = int64(s.st.rawBytesTime)
 	p.LastSplitVnode = s.st.Ring.lastSplit
 	for _, n := range s.st.Ring.canceled {
 		p.CanceledSplits = append(p.CanceledSplits, n[:])
@@ -132,6 +133,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		TieringVersion: p.TieringVersion,
 		bootstrapLevel: storage.Level(p.BootstrapLevel),
 		builtInFactor:  int(p.BuiltInFactor),
+		rawBytesTime:   storage.Time(p.RawBytesTime),
 	}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {
 		st.Cluster, st.BootstrapNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)

@@ -139,17 +139,12 @@ func (k *Resolver) predictForms(encodings []encoding) (forms []form, misfits []s
 			misfits = append(misfits, e.ID)
 		case !k.isOtherType(name, wanted):
 			fits[e.ID] = true
-			for _, variant := range listVariants(&e.Compiled, payload) {
+			for _, variant := range e.ListVariants(payload) {
 				add(e.frame(variant, name))
 			}
 		}
 	}
 	return forms, slices.DeleteFunc(misfits, func(id schema.ID) bool { return fits[id] })
-}
-
-// listVariants returns a payload as we write it by default, and as Confluent's serializers do.
-func listVariants(s *schema.Compiled, payload []byte) [][]byte {
-	return [][]byte{payload, avro.DropLength(s.Schema, payload)}
 }
 
 func (e *encoding) frame(payload []byte, typeName string) form {

@@ -20,6 +20,7 @@ const maxForms = 1024
 
 // matches reports whether a record has the key, and notes its type.
 func (k *Resolver) matches(r *record) bool {
+	k.decoder.Appended = storage.Time(r.AppendTime.UnixNano())
 	isMatch, err := k.key.Match(k.decoder, r.Key, r.Headers)
 	if err != nil {
 		k.addUndecoded(1, storage.Text(err))
@@ -66,7 +67,13 @@ func (k *Resolver) checkDecoded(isAcceptable bool) error {
 // owns reports whether a record that has the bytes of a form belongs to the key. A tombstone needs
 // no header to delete those bytes, and the tombstone of an erasure can lack it.
 func (k *Resolver) owns(r *record) bool {
-	return k.matches(r) || (r.Tombstone && !r.isEncoded())
+	return k.matches(r) || (r.Tombstone && (!r.isEncoded() || k.dependsOnTime(r)))
+}
+
+// dependsOnTime reports whether the bytes of a key can be another key in an older or newer record.
+func (k *Resolver) dependsOnTime(r *record) bool {
+	_, s, _ := k.findSchema(r)
+	return s.LengthBefore > 0
 }
 
 // findForms returns the forms that have records, the most recently written first. With onlyNewest,
@@ -176,7 +183,7 @@ func (k *Resolver) checkExclusive(ctx context.Context, forms []form) error {
 // findOtherKey returns a value of another key that has the bytes of a form, or nil. Only a prefix
 // rules that out.
 func (k *Resolver) findOtherKey(ctx context.Context, f form) (*record, error) {
-	if len(f.Headers) == 0 && (record{Key: f.Key}).isEncoded() {
+	if r := (record{Key: f.Key}); len(f.Headers) == 0 && r.isEncoded() && !k.dependsOnTime(&r) {
 		return nil, nil
 	}
 	return k.findValue(ctx, f.Key, func(r *record) bool { return !k.matches(r) })

@@ -12,7 +12,9 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/avro"
 	"github.com/malachilog/malachi/internal/schema/formats"
+	"github.com/malachilog/malachi/storage"
 )
 
 // ParseSubject parses SUBJECT[@VERSION]. The version 0 means the latest. A subject that ends like a
@@ -67,5 +69,12 @@ func fetchSchema(
 	if err != nil {
 		return schema.Compiled{}, nil, fmt.Errorf("compile the schema: %w", err)
 	}
-	return schema.Compiled{Schema: compiled, ID: schema.ID(res.GetId()), Type: source.Type}, res, nil
+	out := schema.Compiled{Schema: compiled, ID: schema.ID(res.GetId()), Type: source.Type}
+	if avro.IsBytes(compiled) {
+		out.LengthBefore = storage.Never
+		if at := res.GetRawBytesTime(); at != nil {
+			out.LengthBefore = storage.Time(at.AsTime().UnixNano())
+		}
+	}
+	return out, res, nil
 }

@@ -12,6 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -103,6 +104,9 @@ func (d *Decoder) retryLookup(ctx context.Context, fetch func() (schema.Compiled
 	for began, isFirst := d.now(), true; d.err == nil; isFirst = false {
 		compiled, err := fetch()
 		if err == nil {
+			if compiled.LengthBefore == storage.Never && d.failedAt.IsZero() {
+				d.failedAt = d.now() // so that it learns when the feature level is raised
+			}
 			return compiled, nil
 		}
 		if reason := d.judgeFailure(ctx, err, d.now().Sub(began)); reason != nil {
@@ -232,12 +236,14 @@ func (d *Decoder) decodePart(buffer *[]byte, data []byte, r *client.Record, head
 	return text, use
 }
 
-// prepare forgets old failures, and returns the headers that can name a schema.
+// prepare forgets old failures, notes the append time, and returns the headers that can name a
+// schema.
 func (d *Decoder) prepare(r *client.Record, header string) []batch.RecordHeader {
 	if !d.failedAt.IsZero() && d.now().Sub(d.failedAt) > failureTTL {
 		d.inner = schema.Decoder{Find: d.inner.Find, FindLatest: d.inner.FindLatest}
 		d.failedAt, d.isRegistryDown = time.Time{}, false
 	}
+	d.inner.Appended = storage.Time(r.AppendTime.UnixNano())
 	d.headers = appendHeaders(d.headers[:0], r, header)
 	return d.headers
 }

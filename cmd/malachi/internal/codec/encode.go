@@ -1,7 +1,6 @@
 package codec
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 
@@ -9,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/internal/schema/avro"
 )
 
 // Encoder turns JSON into the wire format of one version of a subject.
@@ -17,10 +15,6 @@ type Encoder struct {
 	schema.Compiled
 	// Message names a Protobuf message; "" is the first.
 	Message string
-	// RawBytes omits the length if the whole schema is Avro's bytes.
-	RawBytes bool
-	// OnLength, unless it is nil, is called when such bytes are encoded with their length.
-	OnLength func()
 
 	subject string
 	version int32
@@ -39,7 +33,7 @@ func OpenEncoder(ctx context.Context, s *session.Session, subject string, versio
 func (e *Encoder) Encode(text []byte) ([]byte, error) {
 	payload, err := e.AppendPayload(nil, text, e.Message, new(schema.Budget))
 	if err == nil {
-		return e.addPrefix(payload), nil
+		return e.addPrefix(payload)
 	}
 	if malformed := json.Unmarshal(text, new(json.RawMessage)); malformed != nil {
 		return nil, exit.Usage("is not JSON: %w", malformed)
@@ -53,18 +47,14 @@ func (e *Encoder) EncodeKey(text []byte) ([]byte, error) {
 	if err != nil {
 		return nil, e.describeMisfit(err)
 	}
-	return e.addPrefix(payload), nil
+	return e.addPrefix(payload)
 }
 
-func (e *Encoder) addPrefix(payload []byte) []byte {
-	standard := payload
-	if e.RawBytes {
-		payload = avro.DropLength(e.Schema, payload)
+func (e *Encoder) addPrefix(payload []byte) ([]byte, error) {
+	if err := e.CheckWritable(payload); err != nil {
+		return nil, e.describeMisfit(err)
 	}
-	if e.OnLength != nil && avro.IsBytes(e.Schema) && bytes.Equal(payload, standard) {
-		e.OnLength()
-	}
-	return append(schema.AppendPrefix(nil, e.ID), payload...)
+	return append(schema.AppendPrefix(nil, e.ID), payload...), nil
 }
 
 // NameChoice returns the type of an encoded key or value, or "" unless the schema has several.
@@ -87,5 +77,6 @@ func (e *Encoder) EncodeAs(name string, text []byte) ([]byte, bool) {
 	if err != nil || schema.NameType(e.Schema, payload) != name {
 		return nil, false
 	}
-	return e.addPrefix(payload), true
+	data, err := e.addPrefix(payload)
+	return data, err == nil
 }

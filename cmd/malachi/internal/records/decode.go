@@ -86,7 +86,7 @@ func addDecoded(line []byte, r *client.Record) ([]byte, error) {
 type lookup struct {
 	*finder
 	key                    []byte
-	history, rawBytes      bool
+	history                bool
 	keySubject, keyMessage string
 }
 
@@ -99,7 +99,7 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		return l.search(ctx, s, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
 	}
 	if l.keySubject != "" {
-		e, err := openEncoder(ctx, s, l.keySubject, l.keyMessage, l.rawBytes)
+		e, err := openEncoder(ctx, s, l.keySubject, l.keyMessage)
 		if err != nil {
 			return nil, err
 		}

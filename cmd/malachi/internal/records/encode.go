@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,7 +24,7 @@ import (
 type schemaEncoder struct {
 	keySubject, valueSubject string
 	keyMessage, message      string
-	rawTimes, rawBytes       bool
+	rawTimes                 bool
 	key, value               *codec.Encoder       // set by load; nil without their flag
 	rows                     *codec.RowEncoder    // set by expectRows
 	keys                     *textinput.KeyReader // set by expectKeyField
@@ -36,8 +35,6 @@ type schemaEncoder struct {
 	warnedOfType     bool
 }
 
-const rawBytesHelp = "omit the length if an Avro schema is only bytes, as Confluent's serializers do"
-
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
 	e, fl := new(schemaEncoder), cmd.Flags()
 	fl.StringVar(&e.valueSubject, "schema", "", "encode JSON values with the schema of this `SUBJECT[@VERSION]`")
@@ -46,7 +43,6 @@ func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
 		"`NAME` of the values' Protobuf message (default: the decoded record's, or the schema's first)")
 	fl.StringVar(&e.keyMessage, "key-message", "", "`NAME` of the keys' Protobuf message, with defaults as for values")
 	fl.BoolVar(&e.rawTimes, "raw-times", false, "store a number in a CSV cell unchanged in an Avro date or time field")
-	fl.BoolVar(&e.rawBytes, "raw-bytes", false, rawBytesHelp)
 	return e
 }
 
@@ -67,29 +63,14 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 // load fetches the schemas, before any input is read.
 func (e *schemaEncoder) load(ctx context.Context, s *session.Session, stderr io.Writer) (err error) {
 	e.sources, e.stderr = codec.NewDecoder(ctx, s, nil), stderr
-	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage, e.rawBytes); err == nil {
-		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message, e.rawBytes)
-	}
-	warn := sync.OnceFunc(e.warnOfLength)
-	for _, part := range []*codec.Encoder{e.key, e.value} {
-		if part != nil {
-			part.OnLength = warn
-		}
+	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage); err == nil {
+		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message)
 	}
 	return err
 }
 
-func (e *schemaEncoder) warnOfLength() {
-	advice := "--raw-bytes omits it"
-	if e.rawBytes {
-		advice = "--raw-bytes keeps it for bytes that start with the length of their rest, so put those in a record"
-	}
-	terminal.Say(e.stderr, "malachi: warning: Avro bytes are written with a length, which Confluent's deserializers "+
-		"take for data: %s", advice)
-}
-
 // openEncoder takes SUBJECT[@VERSION], and returns nil for "".
-func openEncoder(ctx context.Context, s *session.Session, name, message string, rawBytes bool) (*codec.Encoder, error) {
+func openEncoder(ctx context.Context, s *session.Session, name, message string) (*codec.Encoder, error) {
 	if name == "" {
 		return nil, nil
 	}
@@ -101,7 +82,6 @@ func openEncoder(ctx context.Context, s *session.Session, name, message string, 
 	if err != nil {
 		return nil, err
 	}
-	e.RawBytes = rawBytes
 	e.Message = message
 	if message != "" && e.Type != schema.Protobuf {
 		return nil, exit.Usage("a message name needs a Protobuf schema, but %s has the type %s", name, e.Type)

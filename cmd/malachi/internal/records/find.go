@@ -42,20 +42,19 @@ encoding, without such a scan.`,
 	history := cmd.Flags().Bool("history", false, "print all records of the key")
 	keySubject := cmd.Flags().String("key-schema", "", "look up only the key's encoding with this `SUBJECT[@VERSION]`")
 	keyMessage := cmd.Flags().String("key-message", "", "`NAME` of the key's Protobuf message in --key-schema")
-	rawBytes := cmd.Flags().Bool("raw-bytes", false, rawBytesHelp)
 	allowMissing := cmd.Flags().Bool("allow-missing", false,
 		"exit with code 0 if the key is absent or deleted, but not if the topic is")
 	output := addOutputFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if (*keyMessage != "" || *rawBytes) && *keySubject == "" {
-			return exit.Usage("--key-message and --raw-bytes need --key-schema")
+		if *keyMessage != "" && *keySubject == "" {
+			return exit.Usage("--key-message needs --key-schema")
 		}
 		f := finder{std: std, output: output, topic: args[0]}
 		f.hideTombstones = !*history && output.template == "" && output.kind.Value == "text"
 		key := []byte(args[1])
 		l := lookup{
 			finder: &f, key: key, history: *history,
-			keySubject: *keySubject, keyMessage: *keyMessage, rawBytes: *rawBytes,
+			keySubject: *keySubject, keyMessage: *keyMessage,
 		}
 		n, err := f.run(cmd, l.find)
 		if *allowMissing {

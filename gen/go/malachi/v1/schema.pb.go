@@ -9,6 +9,7 @@ package malachiv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -145,7 +146,10 @@ type GetSchemaResponse struct {
 	// The direct and indirect references, each after those that it refers to.
 	References []*ReferencedSchema `protobuf:"bytes,4,rep,name=references,proto3" json:"references,omitempty"`
 	// Set if the request names a subject.
-	Version       int32 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	Version int32 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	// For an Avro schema of only `bytes`: in the records that were appended before this time, the
+	// bytes can follow their length. Unset below feature level 24, where that applies to all records.
+	RawBytesTime  *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=raw_bytes_time,json=rawBytesTime,proto3" json:"raw_bytes_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -213,6 +217,13 @@ func (x *GetSchemaResponse) GetVersion() int32 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *GetSchemaResponse) GetRawBytesTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RawBytesTime
+	}
+	return nil
 }
 
 type ReferencedSchema struct {
@@ -416,7 +427,7 @@ var File_malachi_v1_schema_proto protoreflect.FileDescriptor
 const file_malachi_v1_schema_proto_rawDesc = "" +
 	"\n" +
 	"\x17malachi/v1/schema.proto\x12\n" +
-	"malachi.v1\"d\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"d\n" +
 	"\n" +
 	"SchemaName\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n" +
@@ -424,7 +435,7 @@ const file_malachi_v1_schema_proto_rawDesc = "" +
 	"\asubject\x18\x03 \x01(\tR\asubject\x12\x18\n" +
 	"\aversion\x18\x04 \x01(\x05R\aversion\"B\n" +
 	"\x10GetSchemaRequest\x12.\n" +
-	"\x06schema\x18\x01 \x01(\v2\x16.malachi.v1.SchemaNameR\x06schema\"\xa3\x01\n" +
+	"\x06schema\x18\x01 \x01(\v2\x16.malachi.v1.SchemaNameR\x06schema\"\xe5\x01\n" +
 	"\x11GetSchemaResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
@@ -432,7 +443,8 @@ const file_malachi_v1_schema_proto_rawDesc = "" +
 	"\n" +
 	"references\x18\x04 \x03(\v2\x1c.malachi.v1.ReferencedSchemaR\n" +
 	"references\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x05R\aversion\":\n" +
+	"\aversion\x18\x05 \x01(\x05R\aversion\x12@\n" +
+	"\x0eraw_bytes_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\frawBytesTime\":\n" +
 	"\x10ReferencedSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\"\x93\x01\n" +
@@ -466,26 +478,28 @@ func file_malachi_v1_schema_proto_rawDescGZIP() []byte {
 
 var file_malachi_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_malachi_v1_schema_proto_goTypes = []any{
-	(*SchemaName)(nil),         // 0: malachi.v1.SchemaName
-	(*GetSchemaRequest)(nil),   // 1: malachi.v1.GetSchemaRequest
-	(*GetSchemaResponse)(nil),  // 2: malachi.v1.GetSchemaResponse
-	(*ReferencedSchema)(nil),   // 3: malachi.v1.ReferencedSchema
-	(*EncodeJsonRequest)(nil),  // 4: malachi.v1.EncodeJsonRequest
-	(*EncodeJsonResponse)(nil), // 5: malachi.v1.EncodeJsonResponse
+	(*SchemaName)(nil),            // 0: malachi.v1.SchemaName
+	(*GetSchemaRequest)(nil),      // 1: malachi.v1.GetSchemaRequest
+	(*GetSchemaResponse)(nil),     // 2: malachi.v1.GetSchemaResponse
+	(*ReferencedSchema)(nil),      // 3: malachi.v1.ReferencedSchema
+	(*EncodeJsonRequest)(nil),     // 4: malachi.v1.EncodeJsonRequest
+	(*EncodeJsonResponse)(nil),    // 5: malachi.v1.EncodeJsonResponse
+	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_malachi_v1_schema_proto_depIdxs = []int32{
 	0, // 0: malachi.v1.GetSchemaRequest.schema:type_name -> malachi.v1.SchemaName
 	3, // 1: malachi.v1.GetSchemaResponse.references:type_name -> malachi.v1.ReferencedSchema
-	0, // 2: malachi.v1.EncodeJsonRequest.schema:type_name -> malachi.v1.SchemaName
-	1, // 3: malachi.v1.SchemaService.GetSchema:input_type -> malachi.v1.GetSchemaRequest
-	4, // 4: malachi.v1.SchemaService.EncodeJson:input_type -> malachi.v1.EncodeJsonRequest
-	2, // 5: malachi.v1.SchemaService.GetSchema:output_type -> malachi.v1.GetSchemaResponse
-	5, // 6: malachi.v1.SchemaService.EncodeJson:output_type -> malachi.v1.EncodeJsonResponse
-	5, // [5:7] is the sub-list for method output_type
-	3, // [3:5] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 2: malachi.v1.GetSchemaResponse.raw_bytes_time:type_name -> google.protobuf.Timestamp
+	0, // 3: malachi.v1.EncodeJsonRequest.schema:type_name -> malachi.v1.SchemaName
+	1, // 4: malachi.v1.SchemaService.GetSchema:input_type -> malachi.v1.GetSchemaRequest
+	4, // 5: malachi.v1.SchemaService.EncodeJson:input_type -> malachi.v1.EncodeJsonRequest
+	2, // 6: malachi.v1.SchemaService.GetSchema:output_type -> malachi.v1.GetSchemaResponse
+	5, // 7: malachi.v1.SchemaService.EncodeJson:output_type -> malachi.v1.EncodeJsonResponse
+	6, // [6:8] is the sub-list for method output_type
+	4, // [4:6] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_schema_proto_init() }

@@ -13,9 +13,11 @@ from typing import Literal, TYPE_CHECKING, TypeAlias
 
 from protobuf import Message
 from protobuf._codegen import file_desc
+from protobuf.wkt.google.protobuf import timestamp_pb
 
 if TYPE_CHECKING:
     from protobuf import DescFile
+    from protobuf.wkt.google.protobuf.timestamp_pb import Timestamp
 
 
 _SchemaNameFields: TypeAlias = Literal["id", "guid", "subject", "version"]
@@ -98,7 +100,7 @@ class GetSchemaRequest(Message[_GetSchemaRequestFields]):
 
         schema: SchemaName | None
 
-_GetSchemaResponseFields: TypeAlias = Literal["id", "type", "text", "references", "version"]
+_GetSchemaResponseFields: TypeAlias = Literal["id", "type", "text", "references", "version", "raw_bytes_time"]
 
 class GetSchemaResponse(Message[_GetSchemaResponseFields]):
     """
@@ -133,9 +135,16 @@ class GetSchemaResponse(Message[_GetSchemaResponseFields]):
             ```proto
             int32 version = 5;
             ```
+        raw_bytes_time:
+            For an Avro schema of only `bytes`: in the records that were appended before this time, the
+            bytes can follow their length. Unset below feature level 24, where that applies to all records.
+
+            ```proto
+            optional google.protobuf.Timestamp raw_bytes_time = 6;
+            ```
     """
 
-    __slots__ = ("id", "type", "text", "references", "version")
+    __slots__ = ("id", "type", "text", "references", "version", "raw_bytes_time")
 
     if TYPE_CHECKING:
 
@@ -147,6 +156,7 @@ class GetSchemaResponse(Message[_GetSchemaResponseFields]):
             text: str = "",
             references: list[ReferencedSchema] | None = None,
             version: int = 0,
+            raw_bytes_time: Timestamp | None = None,
         ) -> None:
             pass
 
@@ -155,6 +165,7 @@ class GetSchemaResponse(Message[_GetSchemaResponseFields]):
         text: str
         references: list[ReferencedSchema]
         version: int
+        raw_bytes_time: Timestamp | None
 
 _ReferencedSchemaFields: TypeAlias = Literal["name", "text"]
 
@@ -299,8 +310,10 @@ class EncodeJsonResponse(Message[_EncodeJsonResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/schema.proto\x12\nmalachi.v1"d\n\nSchemaName\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04guid\x18\x02 \x01(\x0cR\x04guid\x12\x18\n\x07subject\x18\x03 \x01(\tR\x07subject\x12\x18\n\x07version\x18\x04 \x01(\x05R\x07version"B\n\x10GetSchemaRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema"\xa3\x01\n\x11GetSchemaResponse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12<\n\nreferences\x18\x04 \x03(\x0b2\x1c.malachi.v1.ReferencedSchemaR\nreferences\x12\x18\n\x07version\x18\x05 \x01(\x05R\x07version":\n\x10ReferencedSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text"\x93\x01\n\x11EncodeJsonRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema\x12\x12\n\x04json\x18\x02 \x01(\tR\x04json\x12\x18\n\x07message\x18\x03 \x01(\tR\x07message\x12 \n\x0ckey_of_topic\x18\x04 \x01(\tR\nkeyOfTopic"x\n\x12EncodeJsonResponse\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12\x0e\n\x02id\x18\x02 \x01(\x05R\x02id\x12!\n\x0cprefix_bytes\x18\x03 \x01(\x05R\x0bprefixBytes\x12\x1b\n\ttype_name\x18\x04 \x01(\tR\x08typeName2\xb0\x01\n\rSchemaService\x12M\n\tGetSchema\x12\x1c.malachi.v1.GetSchemaRequest\x1a\x1d.malachi.v1.GetSchemaResponse"\x03\x90\x02\x01\x12P\n\nEncodeJson\x12\x1d.malachi.v1.EncodeJsonRequest\x1a\x1e.malachi.v1.EncodeJsonResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
-    [],
+    b'\n\x17malachi/v1/schema.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto"d\n\nSchemaName\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04guid\x18\x02 \x01(\x0cR\x04guid\x12\x18\n\x07subject\x18\x03 \x01(\tR\x07subject\x12\x18\n\x07version\x18\x04 \x01(\x05R\x07version"B\n\x10GetSchemaRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema"\xe5\x01\n\x11GetSchemaResponse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n\x04text\x18\x03 \x01(\tR\x04text\x12<\n\nreferences\x18\x04 \x03(\x0b2\x1c.malachi.v1.ReferencedSchemaR\nreferences\x12\x18\n\x07version\x18\x05 \x01(\x05R\x07version\x12@\n\x0eraw_bytes_time\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0crawBytesTime":\n\x10ReferencedSchema\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text"\x93\x01\n\x11EncodeJsonRequest\x12.\n\x06schema\x18\x01 \x01(\x0b2\x16.malachi.v1.SchemaNameR\x06schema\x12\x12\n\x04json\x18\x02 \x01(\tR\x04json\x12\x18\n\x07message\x18\x03 \x01(\tR\x07message\x12 \n\x0ckey_of_topic\x18\x04 \x01(\tR\nkeyOfTopic"x\n\x12EncodeJsonResponse\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12\x0e\n\x02id\x18\x02 \x01(\x05R\x02id\x12!\n\x0cprefix_bytes\x18\x03 \x01(\x05R\x0bprefixBytes\x12\x1b\n\ttype_name\x18\x04 \x01(\tR\x08typeName2\xb0\x01\n\rSchemaService\x12M\n\tGetSchema\x12\x1c.malachi.v1.GetSchemaRequest\x1a\x1d.malachi.v1.GetSchemaResponse"\x03\x90\x02\x01\x12P\n\nEncodeJson\x12\x1d.malachi.v1.EncodeJsonRequest\x1a\x1e.malachi.v1.EncodeJsonResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    [
+        timestamp_pb.desc(),
+    ],
     {
         "SchemaName": SchemaName,
         "GetSchemaRequest": GetSchemaRequest,

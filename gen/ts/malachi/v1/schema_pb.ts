@@ -4,13 +4,15 @@
 
 import type { GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { Timestamp } from "@bufbuild/protobuf/wkt";
+import { file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file malachi/v1/schema.proto.
  */
 export const file_malachi_v1_schema: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL3NjaGVtYS5wcm90bxIKbWFsYWNoaS52MSJICgpTY2hlbWFOYW1lEgoKAmlkGAEgASgFEgwKBGd1aWQYAiABKAwSDwoHc3ViamVjdBgDIAEoCRIPCgd2ZXJzaW9uGAQgASgFIjoKEEdldFNjaGVtYVJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lIn4KEUdldFNjaGVtYVJlc3BvbnNlEgoKAmlkGAEgASgFEgwKBHR5cGUYAiABKAkSDAoEdGV4dBgDIAEoCRIwCgpyZWZlcmVuY2VzGAQgAygLMhwubWFsYWNoaS52MS5SZWZlcmVuY2VkU2NoZW1hEg8KB3ZlcnNpb24YBSABKAUiLgoQUmVmZXJlbmNlZFNjaGVtYRIMCgRuYW1lGAEgASgJEgwKBHRleHQYAiABKAkicAoRRW5jb2RlSnNvblJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lEgwKBGpzb24YAiABKAkSDwoHbWVzc2FnZRgDIAEoCRIUCgxrZXlfb2ZfdG9waWMYBCABKAkiVwoSRW5jb2RlSnNvblJlc3BvbnNlEgwKBGRhdGEYASABKAwSCgoCaWQYAiABKAUSFAoMcHJlZml4X2J5dGVzGAMgASgFEhEKCXR5cGVfbmFtZRgEIAEoCTKwAQoNU2NoZW1hU2VydmljZRJNCglHZXRTY2hlbWESHC5tYWxhY2hpLnYxLkdldFNjaGVtYVJlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFNjaGVtYVJlc3BvbnNlIgOQAgESUAoKRW5jb2RlSnNvbhIdLm1hbGFjaGkudjEuRW5jb2RlSnNvblJlcXVlc3QaHi5tYWxhY2hpLnYxLkVuY29kZUpzb25SZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z");
+  fileDesc("ChdtYWxhY2hpL3YxL3NjaGVtYS5wcm90bxIKbWFsYWNoaS52MSJICgpTY2hlbWFOYW1lEgoKAmlkGAEgASgFEgwKBGd1aWQYAiABKAwSDwoHc3ViamVjdBgDIAEoCRIPCgd2ZXJzaW9uGAQgASgFIjoKEEdldFNjaGVtYVJlcXVlc3QSJgoGc2NoZW1hGAEgASgLMhYubWFsYWNoaS52MS5TY2hlbWFOYW1lIrIBChFHZXRTY2hlbWFSZXNwb25zZRIKCgJpZBgBIAEoBRIMCgR0eXBlGAIgASgJEgwKBHRleHQYAyABKAkSMAoKcmVmZXJlbmNlcxgEIAMoCzIcLm1hbGFjaGkudjEuUmVmZXJlbmNlZFNjaGVtYRIPCgd2ZXJzaW9uGAUgASgFEjIKDnJhd19ieXRlc190aW1lGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCIuChBSZWZlcmVuY2VkU2NoZW1hEgwKBG5hbWUYASABKAkSDAoEdGV4dBgCIAEoCSJwChFFbmNvZGVKc29uUmVxdWVzdBImCgZzY2hlbWEYASABKAsyFi5tYWxhY2hpLnYxLlNjaGVtYU5hbWUSDAoEanNvbhgCIAEoCRIPCgdtZXNzYWdlGAMgASgJEhQKDGtleV9vZl90b3BpYxgEIAEoCSJXChJFbmNvZGVKc29uUmVzcG9uc2USDAoEZGF0YRgBIAEoDBIKCgJpZBgCIAEoBRIUCgxwcmVmaXhfYnl0ZXMYAyABKAUSEQoJdHlwZV9uYW1lGAQgASgJMrABCg1TY2hlbWFTZXJ2aWNlEk0KCUdldFNjaGVtYRIcLm1hbGFjaGkudjEuR2V0U2NoZW1hUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0U2NoZW1hUmVzcG9uc2UiA5ACARJQCgpFbmNvZGVKc29uEh0ubWFsYWNoaS52MS5FbmNvZGVKc29uUmVxdWVzdBoeLm1hbGFjaGkudjEuRW5jb2RlSnNvblJlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp]);
 
 /**
  * Names a schema by exactly one of `id`, `guid` and `subject`.
@@ -101,6 +103,14 @@ export type GetSchemaResponse = Message<"malachi.v1.GetSchemaResponse"> & {
    * @generated from field: int32 version = 5;
    */
   version: number;
+
+  /**
+   * For an Avro schema of only `bytes`: in the records that were appended before this time, the
+   * bytes can follow their length. Unset below feature level 24, where that applies to all records.
+   *
+   * @generated from field: google.protobuf.Timestamp raw_bytes_time = 6;
+   */
+  rawBytesTime?: Timestamp | undefined;
 };
 
 /**

@@ -696,7 +696,9 @@ type Found struct {
 	// Number of founders, which determines the initial replication factor. 0 means 1.
 	Brokers uint32 `protobuf:"varint,6,opt,name=brokers,proto3" json:"brokers,omitempty"`
 	// If set, the cluster enforces access control and signs tokens with this secret. Level 6.
-	AccessSecret  []byte `protobuf:"bytes,7,opt,name=access_secret,json=accessSecret,proto3" json:"access_secret,omitempty"`
+	AccessSecret []byte `protobuf:"bytes,7,opt,name=access_secret,json=accessSecret,proto3" json:"access_secret,omitempty"`
+	// From level 24.
+	Time          int64 `protobuf:"fixed64,8,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -778,6 +780,13 @@ func (x *Found) GetAccessSecret() []byte {
 		return x.AccessSecret
 	}
 	return nil
+}
+
+func (x *Found) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
 }
 
 // Stops or resumes uploads, evictions and retention.
@@ -1617,9 +1626,11 @@ func (x *RefreshBroker) GetJournalGroup() uint64 {
 }
 
 type SetLevel struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Expect        uint32                 `protobuf:"varint,1,opt,name=expect,proto3" json:"expect,omitempty"`
-	To            uint32                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Expect uint32                 `protobuf:"varint,1,opt,name=expect,proto3" json:"expect,omitempty"`
+	To     uint32                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
+	// Set if `to` is at least 24.
+	Time          int64 `protobuf:"fixed64,3,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1664,6 +1675,13 @@ func (x *SetLevel) GetExpect() uint32 {
 func (x *SetLevel) GetTo() uint32 {
 	if x != nil {
 		return x.To
+	}
+	return 0
+}
+
+func (x *SetLevel) GetTime() int64 {
+	if x != nil {
+		return x.Time
 	}
 	return 0
 }
@@ -3077,6 +3095,8 @@ type RootSnapshot struct {
 	RestoredAccessVersion uint64 `protobuf:"varint,42,opt,name=restored_access_version,json=restoredAccessVersion,proto3" json:"restored_access_version,omitempty"`
 	// The replication factor that "default" inherits, or 0 if the cluster was created below level 23.
 	BuiltInFactor uint32 `protobuf:"varint,43,opt,name=built_in_factor,json=builtInFactor,proto3" json:"built_in_factor,omitempty"`
+	// When the cluster was created at level 24 or above, or reached it.
+	RawBytesTime  int64 `protobuf:"fixed64,44,opt,name=raw_bytes_time,json=rawBytesTime,proto3" json:"raw_bytes_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3265,6 +3285,13 @@ func (x *RootSnapshot) GetBuiltInFactor() uint32 {
 	return 0
 }
 
+func (x *RootSnapshot) GetRawBytesTime() int64 {
+	if x != nil {
+		return x.RawBytesTime
+	}
+	return 0
+}
+
 // Raises the replication factor that "default" inherits; from level 23.
 type RaiseFactor struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3335,7 +3362,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0fset_sealing_key\x18\x1f \x01(\v2\".malachi.internal.v1.SetSealingKeyH\x00R\rsetSealingKey\x12H\n" +
 	"\rrestore_users\x18  \x01(\v2!.malachi.internal.v1.RestoreUsersH\x00R\frestoreUsers\x12E\n" +
 	"\fraise_factor\x18! \x01(\v2 .malachi.internal.v1.RaiseFactorH\x00R\vraiseFactorB\x06\n" +
-	"\x04body\"\xd0\x01\n" +
+	"\x04body\"\xe4\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x16\n" +
@@ -3344,7 +3371,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\rcluster_level\x18\x04 \x01(\rR\fclusterLevel\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x18\n" +
 	"\abrokers\x18\x06 \x01(\rR\abrokers\x12#\n" +
-	"\raccess_secret\x18\a \x01(\fR\faccessSecret\"M\n" +
+	"\raccess_secret\x18\a \x01(\fR\faccessSecret\x12\x12\n" +
+	"\x04time\x18\b \x01(\x10R\x04time\"M\n" +
 	"\fPauseTiering\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\"\xa4\x01\n" +
@@ -3405,10 +3433,11 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\rRefreshBroker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12#\n" +
-	"\rjournal_group\x18\x03 \x01(\x04R\fjournalGroup\"2\n" +
+	"\rjournal_group\x18\x03 \x01(\x04R\fjournalGroup\"F\n" +
 	"\bSetLevel\x12\x16\n" +
 	"\x06expect\x18\x01 \x01(\rR\x06expect\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\rR\x02to\"\xea\x01\n" +
+	"\x02to\x18\x02 \x01(\rR\x02to\x12\x12\n" +
+	"\x04time\x18\x03 \x01(\x10R\x04time\"\xea\x01\n" +
 	"\vAdmitBroker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12:\n" +
@@ -3563,7 +3592,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xd4\a\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xfa\a\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -3589,7 +3618,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0fbootstrap_level\x18( \x01(\rR\x0ebootstrapLevel\x12E\n" +
 	"\fsealing_keys\x18) \x03(\v2\".malachi.internal.v1.SetSealingKeyR\vsealingKeys\x126\n" +
 	"\x17restored_access_version\x18* \x01(\x04R\x15restoredAccessVersion\x12&\n" +
-	"\x0fbuilt_in_factor\x18+ \x01(\rR\rbuiltInFactorJ\x04\b\t\x10\n" +
+	"\x0fbuilt_in_factor\x18+ \x01(\rR\rbuiltInFactor\x12$\n" +
+	"\x0eraw_bytes_time\x18, \x01(\x10R\frawBytesTimeJ\x04\b\t\x10\n" +
 	"\"\r\n" +
 	"\vRaiseFactor*h\n" +
 	"\vBrokerState\x12\x1c\n" +
