@@ -1,5 +1,5 @@
 // What the record list shows, saves and stores is right, also after an erasure or a lost response.
-import { CompactionService } from "@malachilog/client";
+import { CompactionService, Consumer } from "@malachilog/client";
 import { expect, type Page } from "@playwright/test";
 import { readFileSync } from "node:fs";
 import { type Cluster, numbered } from "./cluster";
@@ -8,6 +8,14 @@ import { test } from "./fixtures";
 async function erase(cluster: Cluster, topic: string, key: string): Promise<void> {
   const request = { topic, key: { form: { case: "text", value: key } } } as const;
   await expect(() => cluster.client.service(CompactionService).eraseKey(request)).toPass();
+}
+
+async function readValues(cluster: Cluster, topic: string): Promise<string[]> {
+  const values = [];
+  for await (const r of new Consumer(cluster.client, topic, { exitAtEnd: true })) {
+    values.push(Buffer.from(r.value).toString());
+  }
+  return values.sort();
 }
 
 async function saveFile(page: Page, click: () => Promise<void>): Promise<{ name: string; values: string[] }> {
@@ -68,6 +76,36 @@ test("a download has every match of its search, or says that it does not", async
   const part = await saveFile(page, click("Stop and save"));
   expect([part.name, part.values.length]).toEqual(["matches.partial.jsonl", 1000]);
   await expect(page.getByText("the file may lack matches: the search was stopped")).toBeVisible();
+});
+
+test("a repeated submission stores one record", async ({ ui, page, cluster }) => {
+  await cluster.addTopic("once", { initialRanges: 4 });
+  const submit = ui.dialog.getByRole("button", { name: "Produce" });
+  const fill = async (value: string): Promise<void> => {
+    await ui.button("Produce").click();
+    await ui.dialog.getByLabel("Value", { exact: true }).fill(value);
+  };
+  const finish = async (): Promise<void> => {
+    await expect(ui.dialog).toContainText("The record was stored");
+    await ui.button("Done").click();
+  };
+  await ui.open("/topics/once");
+  await fill("lost");
+  await page.route(/\/Produce$/, (route) => route.fetch().then(() => route.abort()));
+  await submit.click();
+  await expect(ui.dialog.getByRole("alert")).toContainText(/Failed to fetch.*may have been stored/);
+  await page.unroute(/\/Produce$/);
+  await submit.click();
+  await finish();
+
+  // Another form is another submission, even with the same record.
+  for (const value of ["clicked", "clicked"]) {
+    await fill(value);
+    await expect(submit).toBeEnabled();
+    await submit.evaluate((button: HTMLElement) => [1, 2].forEach(() => button.click()));
+    await finish();
+  }
+  expect(await readValues(cluster, "once")).toEqual(["clicked", "clicked", "lost"]);
 });
 
 test("the storage map dates the split of an idle topic", async ({ ui, page, cluster }) => {

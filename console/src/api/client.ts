@@ -7,7 +7,6 @@ import {
   type Credential,
   FetchService,
   GroupService,
-  type Logger,
   MalachiError,
   MirrorService,
   SchemaService,
@@ -18,13 +17,9 @@ import { loadSession, saveSession } from "./session";
 
 export const serverUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
-export function createClient(
-  credential: Credential | undefined,
-  retryTimeoutMs = 3000,
-  logger: Logger = console,
-): Client {
+export function createClient(credential: Credential | undefined, retryTimeoutMs = 3000): Client {
   // The sign-in page warns about plain HTTP.
-  return new Client({ servers: [serverUrl], credential, allowInsecureCredential: true, retryTimeoutMs, logger });
+  return new Client({ servers: [serverUrl], credential, allowInsecureCredential: true, retryTimeoutMs });
 }
 
 let renewal: Promise<void> | undefined;
@@ -81,11 +76,6 @@ export async function fetchSignedIn(path: string, init: RequestInit): Promise<Re
 export const client = createClient(sessionCredential());
 /** Retries until it is aborted, for the live tail. */
 export const patientClient = createClient(sessionCredential(), Infinity);
-
-/** Like patientClient, but passes on the warnings of its own calls. */
-export function createReportingClient(warn: Logger["warn"]): Client {
-  return createClient(sessionCredential(), Infinity, { warn });
-}
 
 export const access = client.service(AccessService);
 export const admin = client.service(AdminService);

@@ -1,8 +1,7 @@
-import { Producer, type ProducerRecord } from "@malachilog/client";
+import type { ProducerRecord } from "@malachilog/client";
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
-import { createReportingClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
@@ -11,26 +10,26 @@ import { exactKeyHint } from "./filter";
 import { resolveTombstones } from "./keys";
 import type { StoredRecord } from "./read";
 import { SubjectField, UncheckedSchema } from "./SubjectField";
+import { Submitter } from "./submit";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
 
 /** Stores records, and returns the confirmation. */
-async function produce(topic: string, records: ProducerRecord[], warning?: string): Promise<ReactNode> {
-  const warnings = new Set(warning ? [warning] : []);
-  const producer = new Producer(
-    createReportingClient((text) => warnings.add(text)),
-    topic,
-  );
-  for (const record of records) await producer.enqueue(record);
-  await producer.close({ signal: AbortSignal.timeout(20_000) });
+async function produce(
+  submitter: Submitter,
+  topic: string,
+  records: ProducerRecord[],
+  warning?: string,
+): Promise<ReactNode> {
+  const warnings = [warning, await submitter.store(topic, records)].filter(Boolean);
   dispatchEvent(new Event(producedEvent));
   return (
     <>
       <Notice tone="good">
         {records.length === 1 ? "The record was" : `${records.length} records were`} stored in {topic}.
       </Notice>
-      {[...warnings].map((text) => (
+      {warnings.map((text) => (
         <Notice key={text} tone="warn">
           Warning: {text}
         </Notice>
@@ -43,6 +42,7 @@ export function ProduceAgain(props: { topic: string; isMirror: boolean; record: 
   const { topic, isMirror, record } = props;
   const { key, value, headers, tombstone, partition } = record;
   const [target, setTarget] = useState(isMirror ? "" : topic);
+  const [submitter] = useState(() => new Submitter());
   // The number of a partition means nothing in another topic, so there the user must enter it.
   const kept = target.trim() === topic ? partition : undefined;
   return (
@@ -51,7 +51,7 @@ export function ProduceAgain(props: { topic: string; isMirror: boolean; record: 
       action={(field) => {
         const named = partition === undefined ? "" : field("partition").trim();
         const toPartition = named === "" ? undefined : Number(named);
-        return produce(field("topic").trim(), [{ key, value, headers, tombstone, toPartition }]);
+        return produce(submitter, field("topic").trim(), [{ key, value, headers, tombstone, toPartition }]);
       }}
     >
       <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
@@ -113,6 +113,7 @@ async function buildRecords(
 export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
   const canRead = useCaller({ topic: name }).can("READ_RECORDS");
   const [tombstone, setTombstone] = useState(false);
+  const [submitter] = useState(() => new Submitter());
   const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
   const [chosen, setChosen] = useState<boolean>();
   const encodes = chosen ?? Boolean(keySchema.data ?? valueSchema.data);
@@ -126,7 +127,7 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
       action={async (field) => {
         let warning: string | undefined;
         const records = await buildRecords(name, field, tombstone, canRead, (text) => (warning = text));
-        return produce(name, records, warning);
+        return produce(submitter, name, records, warning);
       }}
     >
       <TextField

@@ -109,7 +109,9 @@ export function ActionForm(props: {
       className="form"
       onSubmit={(event) => {
         event.preventDefault();
-        if (!blocked) change.mutate(new FormData(event.currentTarget));
+        // A second click can come before the button is rendered as disabled.
+        if (!blocked && queryClient.isMutating({ mutationKey: [id] }) === 0)
+          change.mutate(new FormData(event.currentTarget));
       }}
     >
       {props.children}
