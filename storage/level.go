@@ -206,17 +206,20 @@ const (
 const (
 	// LevelUnprotectedHolds lets a deletion be held in a topic without deletion protection.
 	LevelUnprotectedHolds Level = 24
+	// LevelImpliedInAll turns off the inherited retention of all policies that have compaction when
+	// the level is reached (root.Settings.Implied).
+	LevelImpliedInAll Level = 24
 	// LevelElasticPatterns lets a Kafka consumer's pattern match elastic topics, so that the
 	// consumer fails instead of omitting them.
 	LevelElasticPatterns Level = 24
 	// LevelSignOut allows revoking a single token.
 	LevelSignOut Level = 24
 	// LevelErasureScans lets an erasure search a topic for the encodings of its key in the
-	// background.
+	// background, or end without a marker in a mirror. A superseded marker is reported as a gap.
 	LevelErasureScans Level = 24
-	// LevelMirrorReadings records when a copier last read the settings of a mirror's source, and
-	// which gaps an operator has accepted.
-	LevelMirrorReadings Level = 24
+	// LevelLateClaims stores a digest as the offset of an open claim of late records, so that a
+	// delayed claim cannot replace a later one.
+	LevelLateClaims Level = 24
 	// LevelConfluentBytes stores a value of the Avro schema "bytes" without a length prefix.
 	LevelConfluentBytes Level = 24
 )

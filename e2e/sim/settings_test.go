@@ -174,6 +174,15 @@ func (r *run) deletePolicy(s step) string {
 	return ""
 }
 
+const stopsInheriting = "the next feature level would turn the retention off"
+
+// mayStopInheriting reports whether a policy has compaction, and the level can still rise. The
+// model does not know when that happens.
+func (r *run) mayStopInheriting(name string) bool {
+	compacts := r.model.Policies[name].Compaction
+	return r.level < storage.LevelImpliedInAll && name != "default" && compacts != nil && *compacts
+}
+
 func (r *run) updatePolicy(s step) string {
 	name, value, confirmed := s[1], s[2], s[3] == "confirmed"
 	policy, settings, field := r.model.Policies[name], &v1.PolicySettings{}, ""
@@ -190,6 +199,9 @@ func (r *run) updatePolicy(s step) string {
 	case "compaction":
 		field, settings.Compaction = "compaction", map[string]*bool{"on": new(true), "off": new(false)}[value]
 		policy.Compaction = settings.Compaction
+	}
+	if value == "inherit" && s[0] != "compaction" && r.mayStopInheriting(name) {
+		return stopsInheriting
 	}
 	var unset []string
 	if value == "inherit" {
@@ -208,6 +220,9 @@ func (r *run) updatePolicy(s step) string {
 // Terraform plan, it previews the second change before it makes the first.
 func (r *run) moveRetention(s step) string {
 	name, unset := s[1], []string{"retention_max_age"}
+	if r.mayStopInheriting(name) {
+		return stopsInheriting
+	}
 	r.updatePolicy(step{"retention", name, "off", "unconfirmed"})
 	first := &v1.PreviewPolicyRequest{Name: "default", Settings: &v1.PolicySettings{RetentionMaxAge: parseAge(s[2])}}
 	change := r.preview(&v1.PreviewPolicyRequest{Name: name, Unset: unset, Assume: []*v1.PreviewPolicyRequest{first}})

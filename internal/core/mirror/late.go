@@ -60,7 +60,7 @@ func HoldsLate(name string, g *group.Group) bool {
 // end, and repeat the records in between.
 func (l Late) ToOffset(partition int32, level storage.Level) group.Offset {
 	stored := group.Offset{Partition: partition, Next: l.Claimed, Metadata: fmt.Sprint(latePrefix, l.End)}
-	if l.Claimed > l.End && level >= storage.LevelMirrorReadings {
+	if l.Claimed > l.End && level >= storage.LevelLateClaims {
 		stored.Metadata += fmt.Sprint(claimInfix, l.Claimed)
 		digest := fnv.New64a()
 		digest.Write([]byte(stored.Metadata))

@@ -12,7 +12,7 @@ import (
 )
 
 // heldChange is an unconfirmed change of a policy, stored as the update that undoes it. For a day,
-// a protected topic keeps what it would keep if the change were undone.
+// a topic that it holds keeps what it would keep if the change were undone.
 type heldChange struct {
 	version uint64 // the PolicyVersion that the change produced
 	end     storage.Time

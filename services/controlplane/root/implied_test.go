@@ -25,6 +25,9 @@ func applyWords(t *testing.T, m *Machine, words string) {
 			c.Change.RetentionMaxAge = age(time.Hour)
 		case "inherit":
 			c.Unset = []string{"retention_max_age"}
+		case "raise":
+			raiseToCurrent(t, m)
+			return
 		case "other":
 			c.Change.KeyIndex = new(true)
 		}
@@ -33,6 +36,14 @@ func applyWords(t *testing.T, m *Machine, words string) {
 		m.State().ImplyRetention(c, strings.Contains(words, "!"))
 	}
 	changePolicy(t, m, c)
+}
+
+func raiseToCurrent(t *testing.T, m *Machine) {
+	t.Helper()
+	registration := register(1, 1, 1)
+	registration.AdvertisedLevel = storage.CurrentLevel
+	want(t, m, registration, OutcomeOK)
+	want(t, m, &SetLevel{Expect: m.State().Level, To: storage.CurrentLevel}, OutcomeOK)
 }
 
 func TestCompactionTurnsOffTheRetentionThatAPolicyDoesNotName(t *testing.T) {
@@ -52,6 +63,11 @@ func TestCompactionTurnsOffTheRetentionThatAPolicyDoesNotName(t *testing.T) {
 		"on, inherit, on, other": inherited,
 		"old on, on, other":      inherited,
 		"old on, ! other":        inherited,
+		"old on, raise":          implied,
+		"on inherit, raise":      implied,
+		"on 1h, raise":           "1h0m0s from policy",
+		"other, raise":           inherited,
+		"on, raise, inherit":     inherited,
 		"on, off":                named,
 		"on, off, on":            named,
 		"on, ! off":              inherited,

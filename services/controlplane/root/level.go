@@ -2,7 +2,6 @@ package root
 
 import (
 	"fmt"
-	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
@@ -65,7 +64,7 @@ func (c *SetLevel) apply(s *State) (*State, Result) {
 		raised.rawBytesTime = c.Time
 	}
 	// The version names the cluster's manifest, which has the level.
-	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1)
+	next := raised.withPolicies(s.policiesAt(c.To), s.PolicyVersion+1)
 	if o, detail := s.validateChangedPolicies(next, ""); o != OutcomeOK {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("at level %d %s", c.To, detail)}
 	}

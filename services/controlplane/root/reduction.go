@@ -15,7 +15,7 @@ type Reduction struct {
 	Topic *metadata.Topic // after the change
 	// Before is what was enforced, which includes a hold. After is what the settings say.
 	Before, After retainrules.Rules
-	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
+	// HoldEnd is when the hold that lasts a day ends, or 0 if there is none.
 	HoldEnd storage.Time
 	// AwaitsConfirmation means that the topic keeps its former retention without an end.
 	AwaitsConfirmation bool
