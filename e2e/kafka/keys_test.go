@@ -145,10 +145,10 @@ func TestNativeTombstoneGoesWhereItsKeyIs(t *testing.T) {
 				)
 			}
 			remove("new", nil)
-			c.wantPlaces("new", at(awayFrom("new", 0, 4), "-"))
+			c.wantPlaces("new", at(awayFromGuess("new", 0, 4), "-"))
 
 			c.send(spread("t", 0, 4000, 4)...) // enough for the index to be used
-			away := awayFrom("away", 1, 4)
+			away := awayFromGuess("away", 1, 4)
 			c.put(away, "away", "v")
 			request := &v1.ProduceRequest{
 				Topic: "t", Producer: "a producer of this test", Sequence: 1,
@@ -162,9 +162,9 @@ func TestNativeTombstoneGoesWhereItsKeyIs(t *testing.T) {
 			}
 			c.put(away, "away", "again")
 			c.wantPlaces("away", at(away, "v"), at(away, "-"), at(away, "again"))
-			c.wantPlaces("other", at(awayFrom("other", 0, 4), "v"))
+			c.wantPlaces("other", at(awayFromGuess("other", 0, 4), "v"))
 
-			home, first, second := awayFrom("k", 0, 4), awayFrom("k", 1, 4), awayFrom("k", 2, 4)
+			home, first, second := awayFromGuess("k", 0, 4), awayFromGuess("k", 1, 4), awayFromGuess("k", 2, 4)
 			for _, number := range []int32{home, first, second} {
 				c.put(number, "k", "v")
 			}
@@ -246,7 +246,7 @@ func TestOnlyAStoredDeletionReachesRecordsFromBeforeAConversion(t *testing.T) {
 	c := startKeyed(t, 0, "", true)
 	var keys []string // their home will be partition 1
 	for i := 0; len(keys) < 4; i++ {
-		if key := fmt.Sprint("k", i); awayFrom(key, 0, 2) == 1 {
+		if key := fmt.Sprint("k", i); awayFromGuess(key, 0, 2) == 1 {
 			keys = append(keys, key)
 		}
 	}

@@ -30,7 +30,7 @@ type accounts struct {
 func newAccounts(t *testing.T, brokers []*broker) *accounts {
 	t.Helper()
 	testcluster.Call(t, connect(t, "none", brokers...).Admin().CreateTopic,
-		&v1.CreateTopicRequest{Name: accountsTopic, KafkaPartitions: 1})
+		&v1.CreateTopicRequest{Name: accountsTopic, KafkaPartitions: 1, Partitioner: "xxhash"})
 	return &accounts{t: t, brokers: brokers, partitions: 1, committed: map[string]int{}}
 }
 

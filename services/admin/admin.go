@@ -95,14 +95,11 @@ type Deps struct {
 	Restore      Restore
 	Undeleter    Undeleter
 	Users        Users
-	Compactor    interface {
-		Compactor
-		ListTablesBeforeMarkers(context.Context, *metadata.Topic) ([]string, error)
-	}
-	Kafka       Kafka
-	Examiner    *Examiner
-	ClusterName string
-	Logger      *slog.Logger
+	Compactor    Compactor
+	Kafka        Kafka
+	Examiner     *Examiner
+	ClusterName  string
+	Logger       *slog.Logger
 	// NewKeySource is fetch.Service.NewKeySource.
 	NewKeySource func(*metadata.Topic) keyforms.Source
 	// PurgeTopic is sweep.Service.PurgeTopic.

@@ -69,8 +69,8 @@ func (c Policies) checkLevel(ctx context.Context, u PolicyUpdate) error {
 
 // UpdatePolicy durably creates or changes a policy, and returns its effective values. Errors:
 // storage.ErrInvalid (listing all problems), storage.ErrPolicyNotFound, storage.ErrConflict (it
-// exists, the version differs, there are too few brokers, or see Confirmation), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// exists, the version differs, there are too few brokers, or see Confirmation),
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Policies) UpdatePolicy(ctx context.Context, u PolicyUpdate) (root.Policy, error) {
 	if u.Name == "" {
 		u.Name = root.DefaultPolicy

@@ -192,7 +192,7 @@ func (f *fixture) deleteWithPendingErasure(topicFlags ...string) {
 	f.want(exit.OK, "added 1 row", "sync", "people", "--to", f.lake)
 	f.malachi("", "topic", "erase", "people", "--key", "anna", "--yes")
 	f.syncOnce("people")
-	f.malachi("", "topic", "delete", "people", "--yes")
+	f.malachi("", "topic", "delete", "people", "--yes", "--accept", "unread-erasures")
 }
 
 func TestErasureOutlivesItsTopic(t *testing.T) {

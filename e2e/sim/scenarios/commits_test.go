@@ -150,7 +150,8 @@ func TestAddedPartitionsKeepTheKeyOrderOfTransactions(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, setup{}, func(f *fixture) {
-				call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1})
+				call(f, f.admin().CreateTopic,
+					&v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1, Partitioner: "xxhash"})
 				records := slices.Clone(extra)
 				for _, key := range spreadKeys(16) {
 					records = append(records, &v1.Record{Key: text(key), Value: text("x")})
@@ -287,7 +288,7 @@ func TestAddedPartitionsKeepTheKeyOrderOfAFirstTransaction(t *testing.T) {
 // a second commit in.
 func TestSplitThatOutlivesItsLockWaitsForLaterTransactions(t *testing.T) {
 	simulate(t, setup{}, func(f *fixture) {
-		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: 1})
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: 1, Partitioner: "xxhash"})
 		_, holder := f.blockCommit()
 		survivor := f.Running()[0]
 		api, admin := malachiv1connect.NewTransactionServiceClient(f.connectTo(survivor)), f.adminOf(survivor)

@@ -28,7 +28,7 @@ func TestEveryBrokerRefusesToSeparateAKeyFromItsValue(t *testing.T) {
 		misplaced := &v1.ProduceRequest{Topic: topic}
 		for i := range 4 {
 			key := fmt.Sprint("user", i)
-			away := 1 - partitioning.Topic{Count: 2}.HomeOf([]byte(key))
+			away := 1 - partitioning.Topic{Count: 2, Partitioner: partitioning.Murmur2}.HomeOf([]byte(key))
 			misplaced.Records = append(misplaced.Records, &v1.Record{Key: text(key), ToPartition: &away})
 		}
 		call(f, produce, misplaced)
@@ -61,7 +61,7 @@ func TestFirstMisplacedKeyMarksTheTopic(t *testing.T) {
 		f.expect(0, "topic create t --kafka-partitions 2", "need the same partitioner")
 		produce := malachiv1connect.NewProduceServiceClient(f.connectTo(f.Running()[0])).Produce
 		call(f, produce, newKeyedRequest("native"))
-		for _, p := range []partitioning.Partitioner{partitioning.Murmur2, partitioning.CRC32} {
+		for _, p := range []partitioning.Partitioner{partitioning.CRC32, partitioning.FNV1a} {
 			if got := describe(); got.GetHasMisplacedKeys() {
 				f.t.Fatalf("got %v, want no mark", got)
 			}
@@ -127,7 +127,7 @@ func TestKeysThatHaveLeftNoMarkAreExamined(t *testing.T) {
 		f.createPartitioned("")
 		put := func(key string) error { return f.Client.Produce(f.ctx, topic, client.Record{Key: []byte(key)}) }
 		f.must(put("native"))
-		away := 1 - partitioning.Topic{Count: 2}.HomeOf([]byte("k"))
+		away := 1 - partitioning.Topic{Count: 2, Partitioner: partitioning.Murmur2}.HomeOf([]byte("k"))
 		f.sendWithKafka([]*kgo.Record{{Key: []byte("k"), Value: []byte("old"), Partition: away}})
 		f = f.restoreAsOld(func(m *manifest.Topic) { m.Partitions.Misfits = 0 })
 		if err := put("k"); err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {

@@ -338,7 +338,7 @@ func TestBlockedCommitCanBeEnded(t *testing.T) {
 	skipIfShort(t)
 	for name, end := range map[string]func(*fixture, *v1.Transaction, *world.Broker) (want string){
 		"deletion": func(f *fixture, _ *v1.Transaction, holder *world.Broker) string {
-			call(f, f.admin().DeleteTopic, &v1.DeleteTopicRequest{Name: other})
+			f.expect(0, "topic delete --yes --now "+other)
 			f.awaitNoTransaction()
 			f.start(holder)
 			f.createTopic(other, 1, "")

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/iceberg/ledger"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // obstacleDelay is the pause before an erasure that cannot complete is examined again.
@@ -18,9 +19,6 @@ const obstacleDelay = 10 * time.Minute
 
 // lossCauses says how a table can lose pending erasures.
 const lossCauses = "another program deleted their list or rolled the table back"
-
-// GroupPrefix starts the name of the consumer group that holds a table's position.
-const GroupPrefix = "iceberg-"
 
 // erasureVisits is what the erasures of one visit leave to the next.
 type erasureVisits struct {
@@ -42,7 +40,7 @@ func (w *Writer) moveGroup(ctx context.Context, e *entry) (hasMore bool, _ error
 	if (e.hasGroup && e.groupCursor == cursor) || e.isMissing {
 		return false, nil
 	}
-	group := GroupPrefix + e.tableID
+	group := compaction.TableGroupPrefix + e.tableID
 	if err := w.deps.Source.MoveGroup(ctx, e.topic, group, cursor); err != nil {
 		return false, fmt.Errorf("commit the position to the group %s: %w", group, err)
 	}

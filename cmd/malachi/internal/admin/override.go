@@ -28,8 +28,7 @@ same values as in a policy. The value inherit removes an override.
 Overrides are stored and shown under Kafka's names, such as retention.ms and
 cleanup.policy, which are accepted too. Kafka's compaction lags,
 compression.type and timestamp settings also apply, and its other topic settings
-are stored without effect. transaction.changelog=true makes Kafka's end offsets
-wait for transactions.
+are stored without effect.
 
 A change that can delete records needs confirmation or --yes.`,
 		Example: "  malachi topic override orders retention_max_age=7d compaction=inherit",

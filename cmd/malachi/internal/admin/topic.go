@@ -128,9 +128,9 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
 		}
 		if t := resp.GetTopic(); t.GetKafkaPartitions() > 1 && t.GetPartitionerProvisional() && !resp.GetExisted() {
-			terminal.Say(std.Err, "if both Kafka producers and Malachi's clients will write keys, they need the same "+
+			terminal.Say(std.Err, "if librdkafka or sarama will write keys after Malachi's clients, they need the same "+
 				"partitioner. Before the first write, run `malachi topic update %s --partitioner NAME`, where NAME is "+
-				"murmur2 for Java, crc32 for librdkafka or fnv1a for sarama", t.GetName())
+				"crc32 for librdkafka or fnv1a for sarama", t.GetName())
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
@@ -141,7 +141,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 func addPartitionerFlag(cmd *cobra.Command) *string {
 	return cmd.Flags().String("partitioner", "", "`NAME` of the hash that places keys in Kafka partitions: "+
 		"murmur2 as in Java, crc32 as in librdkafka, fnv1a as in sarama, or xxhash; by default, the one that "+
-		"the keys of Kafka producers fit")
+		"the keys of Kafka producers fit, or murmur2 if they have written none")
 }
 
 // topicTable renders one row per topic.

@@ -197,10 +197,17 @@ func (t *tally) differ(offset int64) {
 	t.different++
 }
 
+// removals are the reasons for which one side may lack a record.
+type removals struct {
+	isCompacted bool
+	// hasErasures means that keys were erased in the mirror. Its metadata no longer knows which.
+	hasErasures bool
+}
+
 // comparison matches the records of both sides, which it gets in the order of their offsets.
 type comparison struct {
 	tally
-	isCompacted bool
+	removals
 	// only, unless it is nil, has the offsets to compare, in ascending order.
 	only []int64
 	// unmatched has, by key, a record that only one side has, until a later one explains that.
@@ -208,8 +215,8 @@ type comparison struct {
 }
 
 // compare reads a span from both sides, which may delete and compact records meanwhile.
-func compare(ctx context.Context, both sides, span copier.Span, isCompacted bool) (tally, error) {
-	all := comparison{isCompacted: isCompacted, unmatched: map[uint64]int64{}}
+func compare(ctx context.Context, both sides, span copier.Span, r removals) (tally, error) {
+	all := comparison{removals: r, unmatched: map[uint64]int64{}}
 	if err := all.read(ctx, both, span); err != nil || len(all.unmatched) == 0 {
 		return all.tally, err
 	}
@@ -306,6 +313,8 @@ func (c *comparison) add(theirs, ours *source.Entry) {
 	switch {
 	case hasBoth && theirs.Matches(ours.Mark):
 		c.equal++
+	case ours == nil && c.hasErasures:
+		c.unverified++
 	case hasBoth || !c.isCompacted:
 		c.differ(e.Offset)
 	case e.IsTombstone:

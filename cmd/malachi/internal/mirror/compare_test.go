@@ -49,15 +49,22 @@ func TestComparisonReportsOnlyLastingDifferences(t *testing.T) {
 		all = append(all, source.Entry{Mark: copier.Mark{Offset: offset}, Key: uint64(offset)})
 	}
 	for name, c := range map[string]struct {
-		sides       fakeSides
-		isCompacted bool
-		want        tally
+		sides fakeSides
+		removals
+		want tally
 	}{
 		"a missing record": {
 			sides: fakeSides{theirs: all, ours: all[:3]}, want: tally{equal: 3, different: 1, first: 3},
 		},
 		"a missing record that nothing replaces": {
 			sides: fakeSides{theirs: all, ours: all[:3]}, isCompacted: true,
+			want: tally{equal: 3, different: 1, first: 3},
+		},
+		"an erasure in the mirror": {
+			sides: fakeSides{theirs: all, ours: all[:3]}, hasErasures: true, want: tally{equal: 3, unverified: 1},
+		},
+		"an erasure that has not reached the mirror": {
+			sides: fakeSides{theirs: all[:3], ours: all}, hasErasures: true,
 			want: tally{equal: 3, different: 1, first: 3},
 		},
 		"retention in the source": {
@@ -84,7 +91,7 @@ func TestComparisonReportsOnlyLastingDifferences(t *testing.T) {
 		},
 	} {
 		c.sides.high = 4
-		got, err := compare(t.Context(), &c.sides, copier.Span{To: 4}, c.isCompacted)
+		got, err := compare(t.Context(), &c.sides, copier.Span{To: 4}, c.removals)
 		if err != nil || got != c.want {
 			t.Errorf("%s: got %+v, %v, want %+v", name, got, err, c.want)
 		}

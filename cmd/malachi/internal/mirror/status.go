@@ -248,7 +248,13 @@ func (c *clusters) compareTopic(
 	ctx context.Context, m *v1.Mirror, t *topicStatus, settings source.Configs, bounds []source.Bounds,
 	compared *progress,
 ) error {
-	isCompacted, _ := findCompaction(settings)
+	compaction, err := session.Call(ctx, c.here, "list the erasures", c.here.Compaction().GetCompaction,
+		&v1.GetCompactionRequest{Topic: m.GetTopic()})
+	if err != nil {
+		return err
+	}
+	removed := removals{hasErasures: len(compaction.GetErasures()) > 0}
+	removed.isCompacted, _ = findCompaction(settings)
 	deletedEarly := listDeletedEarly(m, settings, bounds)
 	spans, offsets := make([]copier.Span, len(bounds)), int64(0)
 	for i, listed := range m.GetPartitions() {
@@ -264,7 +270,7 @@ func (c *clusters) compareTopic(
 			errs[i] = cmp.Or(b.Err, fmt.Errorf("partition %s is not compared: its primary does not respond", at))
 			return
 		}
-		result, err := compare(ctx, partitionSides{c, m, at, compared}, spans[i], isCompacted)
+		result, err := compare(ctx, partitionSides{c, m, at, compared}, spans[i], removed)
 		if err != nil {
 			errs[i] = fmt.Errorf("compare partition %s: %w", at, err)
 			return
@@ -374,7 +380,7 @@ func (t topicStatus) listNotes() (notes []string) {
 	}
 	if sum.Unverified > 0 {
 		notes = append(notes, fmt.Sprintf("%s: only one side has %s, which later ones may have replaced: "+
-			"compare again without lag", t.Topic, terminal.Count(sum.Unverified, "record")))
+			"compare again without lag, unless keys were erased in the mirror", t.Topic, terminal.Count(sum.Unverified, "record")))
 	}
 	return notes
 }

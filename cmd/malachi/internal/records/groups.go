@@ -19,6 +19,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/shell"
+	"github.com/malachilog/malachi/internal/values"
 )
 
 func newGroup(std terminal.Streams) *cobra.Command {
@@ -274,7 +275,7 @@ The command that undoes the reset is printed, and is in the broker's log.`,
 		case skips && fl.Changed("to"):
 			return exit.Usage("--to and --skip are mutually exclusive")
 		case byTimestamp:
-			if timestamp, err = parseTime(to, now); err != nil {
+			if timestamp, err = values.Time(to, now); err != nil {
 				return exit.Usage("--by-timestamp needs a time in --to: %w", err)
 			}
 		case skips:

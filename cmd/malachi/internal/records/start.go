@@ -51,7 +51,7 @@ func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 	case "latest":
 		return client.Latest(), nil
 	}
-	t, err := parseTime(s, now)
+	t, err := values.Time(s, now)
 	switch {
 	case err == nil:
 		return client.At(t), nil
@@ -72,6 +72,3 @@ func isOffset(s string) bool {
 	_, ok := partition.ParseCursor(s)
 	return ok
 }
-
-// parseTime parses a time, in the local zone by default.
-func parseTime(s string, now time.Time) (time.Time, error) { return values.Time(s, now) }

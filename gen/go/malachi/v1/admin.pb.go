@@ -830,7 +830,7 @@ type CreateTopicRequest struct {
 	// `retention_max_age` = `7d`, and are stored as Kafka's.
 	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-	// keys of Kafka producers, or else `xxhash`.
+	// keys of Kafka producers, or `murmur2` if they have written none.
 	Partitioner string `protobuf:"bytes,10,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// The lowest Kafka offset, below 2^53, for a topic that replaces a lost one. Consumers with a
 	// lower offset continue at its first record.

@@ -482,12 +482,8 @@ type KeyProblem_Kind int32
 
 const (
 	KeyProblem_KIND_UNSPECIFIED KeyProblem_Kind = 0
-	// The registry or a part of the topic did not respond in time. `scan` waits for them.
-	KeyProblem_PARTIAL KeyProblem_Kind = 1
 	// The caller's token can read only some keys.
 	KeyProblem_LIMITED KeyProblem_Kind = 2
-	// Only the usual encodings were looked up. `scan` finds all.
-	KeyProblem_NOT_SCANNED KeyProblem_Kind = 3
 	// Some keys name a schema that is not available, and may be this key.
 	KeyProblem_UNDECODED KeyProblem_Kind = 4
 	// Keys of several types have this value. `key_type` chooses one.
@@ -500,37 +496,29 @@ const (
 	KeyProblem_ABSENT KeyProblem_Kind = 8
 	// The key has, or can have, records in another encoding.
 	KeyProblem_OTHER_ENCODINGS KeyProblem_Kind = 9
-	// Trimmed or expired records that have the key as plain text are not erased.
-	KeyProblem_PLAIN_REMAINS KeyProblem_Kind = 10
 )
 
 // Enum value maps for KeyProblem_Kind.
 var (
 	KeyProblem_Kind_name = map[int32]string{
-		0:  "KIND_UNSPECIFIED",
-		1:  "PARTIAL",
-		2:  "LIMITED",
-		3:  "NOT_SCANNED",
-		4:  "UNDECODED",
-		5:  "SEVERAL_TYPES",
-		6:  "SHARED_BYTES",
-		7:  "MISFIT",
-		8:  "ABSENT",
-		9:  "OTHER_ENCODINGS",
-		10: "PLAIN_REMAINS",
+		0: "KIND_UNSPECIFIED",
+		2: "LIMITED",
+		4: "UNDECODED",
+		5: "SEVERAL_TYPES",
+		6: "SHARED_BYTES",
+		7: "MISFIT",
+		8: "ABSENT",
+		9: "OTHER_ENCODINGS",
 	}
 	KeyProblem_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED": 0,
-		"PARTIAL":          1,
 		"LIMITED":          2,
-		"NOT_SCANNED":      3,
 		"UNDECODED":        4,
 		"SEVERAL_TYPES":    5,
 		"SHARED_BYTES":     6,
 		"MISFIT":           7,
 		"ABSENT":           8,
 		"OTHER_ENCODINGS":  9,
-		"PLAIN_REMAINS":    10,
 	}
 )
 
@@ -1334,16 +1322,14 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\bPROMOTED\x10\x03\"G\n" +
 	"\aKeyForm\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12*\n" +
-	"\x11key_schema_header\x18\x02 \x01(\fR\x0fkeySchemaHeader\"\x8f\x02\n" +
+	"\x11key_schema_header\x18\x02 \x01(\fR\x0fkeySchemaHeader\"\x95\x02\n" +
 	"\n" +
 	"KeyProblem\x12/\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1b.malachi.v1.KeyProblem.KindR\x04kind\x12\x12\n" +
-	"\x04text\x18\x02 \x01(\tR\x04text\"\xbb\x01\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\"\xc1\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\v\n" +
-	"\aPARTIAL\x10\x01\x12\v\n" +
-	"\aLIMITED\x10\x02\x12\x0f\n" +
-	"\vNOT_SCANNED\x10\x03\x12\r\n" +
+	"\aLIMITED\x10\x02\x12\r\n" +
 	"\tUNDECODED\x10\x04\x12\x11\n" +
 	"\rSEVERAL_TYPES\x10\x05\x12\x10\n" +
 	"\fSHARED_BYTES\x10\x06\x12\n" +
@@ -1351,9 +1337,9 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x06MISFIT\x10\a\x12\n" +
 	"\n" +
 	"\x06ABSENT\x10\b\x12\x13\n" +
-	"\x0fOTHER_ENCODINGS\x10\t\x12\x11\n" +
-	"\rPLAIN_REMAINS\x10\n" +
-	"\"a\n" +
+	"\x0fOTHER_ENCODINGS\x10\t\"\x04\b\x01\x10\x01\"\x04\b\x03\x10\x03\"\x04\b\n" +
+	"\x10\n" +
+	"*\aPARTIAL*\vNOT_SCANNED*\rPLAIN_REMAINS\"a\n" +
 	"\vRangeNumber\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x12,\n" +
 	"\x0fkafka_partition\x18\x02 \x01(\x05H\x00R\x0ekafkaPartition\x88\x01\x01B\x12\n" +

@@ -92,7 +92,8 @@ class AdminService(Protocol):
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
         then frees the name, and deletes the data in the background. A tiered topic drains first: the
-        brokers upload its remaining records and its groups, for at most an hour.
+        brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+        waits for the committed transactions that still write to the topic.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -115,7 +116,8 @@ class AdminService(Protocol):
         """
         PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
         It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-        cluster needs the objects. After any other error, repeat the call.
+        cluster needs the objects, or if another deleted topic would keep the records. After any other
+        error, repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -495,7 +497,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
             """
             DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
             then frees the name, and deletes the data in the background. A tiered topic drains first: the
-            brokers upload its remaining records and its groups, for at most an hour.
+            brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+            waits for the committed transactions that still write to the topic.
             """
             ...
 
@@ -537,7 +540,8 @@ class AdminServiceClient(ConnectClient, service=AdminService):
             """
             PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
             It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-            cluster needs the objects. After any other error, repeat the call.
+            cluster needs the objects, or if another deleted topic would keep the records. After any other
+            error, repeat the call.
             """
             ...
 
@@ -1019,7 +1023,8 @@ class AdminServiceSync(Protocol):
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
         then frees the name, and deletes the data in the background. A tiered topic drains first: the
-        brokers upload its remaining records and its groups, for at most an hour.
+        brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+        waits for the committed transactions that still write to the topic.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1042,7 +1047,8 @@ class AdminServiceSync(Protocol):
         """
         PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
         It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-        cluster needs the objects. After any other error, repeat the call.
+        cluster needs the objects, or if another deleted topic would keep the records. After any other
+        error, repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1416,7 +1422,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
             """
             DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
             then frees the name, and deletes the data in the background. A tiered topic drains first: the
-            brokers upload its remaining records and its groups, for at most an hour.
+            brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+            waits for the committed transactions that still write to the topic.
             """
             ...
 
@@ -1458,7 +1465,8 @@ class AdminServiceClientSync(ConnectClientSync, service=AdminServiceSync):
             """
             PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
             It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-            cluster needs the objects. After any other error, repeat the call.
+            cluster needs the objects, or if another deleted topic would keep the records. After any other
+            error, repeat the call.
             """
             ...
 

@@ -487,7 +487,7 @@ class CreateTopicRequest(Message[_CreateTopicRequestFields]):
             ```
         partitioner:
             With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-            keys of Kafka producers, or else `xxhash`.
+            keys of Kafka producers, or `murmur2` if they have written none.
 
             ```proto
             string partitioner = 10;

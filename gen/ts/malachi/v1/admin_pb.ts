@@ -426,7 +426,7 @@ export type CreateTopicRequest = Message<"malachi.v1.CreateTopicRequest"> & {
 
   /**
    * With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-   * keys of Kafka producers, or else `xxhash`.
+   * keys of Kafka producers, or `murmur2` if they have written none.
    *
    * @generated from field: string partitioner = 10;
    */
@@ -4652,7 +4652,8 @@ export const AdminService: GenService<{
   /**
    * DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
    * then frees the name, and deletes the data in the background. A tiered topic drains first: the
-   * brokers upload its remaining records and its groups, for at most an hour.
+   * brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+   * waits for the committed transactions that still write to the topic.
    *
    * @generated from rpc malachi.v1.AdminService.DeleteTopic
    */
@@ -4687,7 +4688,8 @@ export const AdminService: GenService<{
   /**
    * PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
    * It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-   * cluster needs the objects. After any other error, repeat the call.
+   * cluster needs the objects, or if another deleted topic would keep the records. After any other
+   * error, repeat the call.
    *
    * @generated from rpc malachi.v1.AdminService.PurgeTopic
    */

@@ -2599,7 +2599,7 @@ func (x *PolicyRecord) GetHeld() []*HeldChange {
 	return nil
 }
 
-// An unconfirmed change of a policy, which protected topics do not follow until its end.
+// An unconfirmed change of a policy, which held topics do not follow until its end.
 type HeldChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Version of the policy set after the change.

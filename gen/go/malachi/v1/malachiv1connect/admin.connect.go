@@ -472,7 +472,8 @@ type AdminServiceClient interface {
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
 	// then frees the name, and deletes the data in the background. A tiered topic drains first: the
-	// brokers upload its remaining records and its groups, for at most an hour.
+	// brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+	// waits for the committed transactions that still write to the topic.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
@@ -483,7 +484,8 @@ type AdminServiceClient interface {
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
 	// It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-	// cluster needs the objects. After any other error, repeat the call.
+	// cluster needs the objects, or if another deleted topic would keep the records. After any other
+	// error, repeat the call.
 	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
@@ -607,7 +609,8 @@ type AdminServiceHandler interface {
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
 	// then frees the name, and deletes the data in the background. A tiered topic drains first: the
-	// brokers upload its remaining records and its groups, for at most an hour.
+	// brokers upload its remaining records and its groups, for at most an hour. Before the flush, it
+	// waits for the committed transactions that still write to the topic.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
@@ -618,7 +621,8 @@ type AdminServiceHandler interface {
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
 	// It cannot be undone. It fails with CONFLICT while an undeleted or restored topic of this
-	// cluster needs the objects. After any other error, repeat the call.
+	// cluster needs the objects, or if another deleted topic would keep the records. After any other
+	// error, repeat the call.
 	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
