@@ -125,6 +125,9 @@ func (f *fake) newHandler(t testing.TB, produce malachiv1connect.ProduceServiceH
 	}
 	malachiv1connect.RegisterFetchServiceHandler(s, f)
 	malachiv1connect.RegisterAccessServiceHandler(s, f)
+	// A plain 404 would look like a proxy without a backend.
+	malachiv1connect.RegisterAdminServiceHandler(s, malachiv1connect.UnimplementedAdminServiceHandler{})
+	malachiv1connect.RegisterGroupServiceHandler(s, malachiv1connect.UnimplementedGroupServiceHandler{})
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, s, connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),
 		connecthttp.WithCompressors(),

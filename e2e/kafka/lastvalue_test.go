@@ -150,14 +150,19 @@ func TestAdoptedPartitionerRefusesARetryWithoutDenyingIt(t *testing.T) {
 	c.wantPlaces("k", at(home, "native"), at(1-home, "kafka"))
 }
 
-func TestFirstPartitionerOfACopiedTopicMovesNoKey(t *testing.T) {
+func TestFirstPartitionerNeedsConsentUnlessItFitsTheKeys(t *testing.T) {
 	c := startKeyed(t, 4, "", false)
-	c.put(1, "k", "v")
+	for i := range 20 {
+		key := fmt.Sprint("k", i)
+		c.put(javaHome([]byte(key), 4), key, "v")
+	}
 	update := func(partitioner string) error {
 		_, err := c.native.Admin().UpdateTopic(t.Context(),
 			&v1.UpdateTopicRequest{Name: "t", Partitioner: &partitioner})
 		return err
 	}
+	wantText(t, update("crc32"), "moved-keys")
+	wantText(t, update("xxhash"), "moved-keys")
 	check(t, update("murmur2"))
 	wantText(t, update("crc32"), "moved-keys")
 }

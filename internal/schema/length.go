@@ -19,7 +19,7 @@ func hasLength(payload []byte) bool {
 
 // dropLength returns the bytes of a payload that was appended at a time.
 func (c *Compiled) dropLength(payload []byte, appended storage.Time) []byte {
-	if appended >= c.LengthBefore || !hasLength(payload) {
+	if c.LengthBefore == 0 || appended >= c.LengthBefore || !hasLength(payload) {
 		return payload
 	}
 	_, size := binary.Varint(payload)

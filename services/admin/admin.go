@@ -100,6 +100,8 @@ type Deps struct {
 	Examiner     *Examiner
 	ClusterName  string
 	Logger       *slog.Logger
+	// SampleMisfits is produce.Service.SampleMisfits.
+	SampleMisfits func(context.Context, *metadata.Topic) (partition.Misfits, error)
 	// NewKeySource is fetch.Service.NewKeySource.
 	NewKeySource func(*metadata.Topic) keyforms.Source
 	// PurgeTopic is sweep.Service.PurgeTopic.

@@ -44,14 +44,18 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 	if err == nil && !t.DeletionProtection { // otherwise the deletion itself refuses
 		err = s.checkDeletion(ctx, t, req.GetAccept())
 	}
-	if err == nil && !t.DeletionProtection && !skipsFlush(req) {
-		err = s.awaitCommits(ctx, t)
+	if err == nil {
+		err = s.awaitCommits(ctx, t, req)
 	}
-	if err != nil {
+	var whyNot string
+	if err == nil {
+		// No failure of the flush stops the deletion, which must be able to free a full disk.
+		whyNot = s.flushBeforeDeletion(ctx, t, req)
+		err = s.awaitCommits(ctx, t, req) // those that were acknowledged during the flush
+	}
+	if err != nil && ctx.Err() == nil {
 		return nil, fmt.Errorf("delete topic %s: %w", req.GetName(), err)
 	}
-	// No failure of the flush stops the deletion, which must be able to free a full disk.
-	whyNot := s.flushBeforeDeletion(ctx, t, req)
 	if err := ctx.Err(); err != nil { // the caller has given up, and the flush was cut short
 		return nil, fmt.Errorf("delete topic %s: %w: %w", req.GetName(), storage.ErrUnavailable, err)
 	}
@@ -99,8 +103,8 @@ const commitPollInterval = 20 * time.Millisecond
 
 // awaitCommits waits until the committed transactions have stored their records and positions in a
 // topic. A publication skips a deleted topic, so an undelete would show a part of a transaction.
-func (s *Service) awaitCommits(ctx context.Context, t *metadata.Topic) error {
-	if t.Transactions == 0 {
+func (s *Service) awaitCommits(ctx context.Context, t *metadata.Topic, req *v1.DeleteTopicRequest) error {
+	if t.Transactions == 0 || t.DeletionProtection || skipsFlush(req) {
 		return nil
 	}
 	ctx, cancel := limitDeletionWait(ctx)

@@ -134,11 +134,18 @@ func (s *Service) listPartitionRisks(
 		return []*v1.Risk{newRisk(v1.Risk_INVALIDATES_OFFSETS, true,
 			"topic %s would become elastic: its Kafka consumers will fail, and lose their offsets", t.Name)}, nil
 	}
-	// While the choice is open, the topic's partitioner has placed no key.
-	replacesPartitioner := named != nil && *named != t.Partitions.Partitioner && t.Partitions.Choice != partition.Open
-	movesKeys := count > 1 && (count > t.Partitions.Count || replacesPartitioner)
-	if !movesKeys || !s.mayHaveRecords(ctx, t) {
+	isOpen := t.Partitions.Choice == partition.Open
+	mayMoveKeys := count > t.Partitions.Count || (named != nil && (isOpen || *named != t.Partitions.Partitioner))
+	if count < 2 || !mayMoveKeys || !s.mayHaveRecords(ctx, t) {
 		return nil, nil
+	}
+	// While the choice is open, only Kafka producers have placed keys, and naming their partitioner
+	// moves none.
+	if isOpen && count == t.Partitions.Count {
+		misfits, err := s.deps.SampleMisfits(ctx, t)
+		if err != nil || !(misfits | t.Partitions.Misfits).Has(*named) {
+			return nil, err
+		}
 	}
 	p, _ := st.PolicyOf(t)
 	return []*v1.Risk{riskOfMovedKeys(t, count, p.Compaction)}, nil

@@ -38,8 +38,8 @@ func (c Confirmation) CheckCanHold(level storage.Level, t *metadata.Topic) error
 	case c.Confirmed:
 		return nil
 	case !t.DeletionProtection && level < storage.LevelUnprotectedHolds:
-		return fmt.Errorf("the deletion in topic %s cannot be held without deletion protection, so confirm it with "+
-			"the CLI and --yes, or else raise the level: %w",
+		return fmt.Errorf("the deletion in topic %s cannot be held without deletion protection, so keep the "+
+			"protection, or delete the records now by confirming the policy or the binding with --yes: %w",
 			t.Name, &LevelError{Needs: storage.LevelUnprotectedHolds, Cluster: level})
 	case c.ClockFault != "":
 		return fmt.Errorf("the deletion in topic %s cannot be held, because this broker distrusts its clock (%s): "+

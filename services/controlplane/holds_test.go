@@ -20,11 +20,11 @@ func TestChangeThatCannotBeHeldIsRefused(t *testing.T) {
 		PolicyUpdate{Name: "p", Create: true, Settings: limit(1 << 30), Confirmation: skewed}); err != nil {
 		t.Fatal(err)
 	}
-	for _, consent.Confirmed = range []bool{false, true} {
+	for _, skewed.Confirmed = range []bool{false, true} {
 		_, policyErr := c.UpdatePolicy(t.Context(), PolicyUpdate{Settings: limit(1 << 31), Confirmation: skewed})
 		_, bindErr := c.UpdateTopic(t.Context(), TopicUpdate{Name: "t", Policy: new("p"), Confirmation: skewed})
-		if (policyErr == nil) != consent.Confirmed || (bindErr == nil) != consent.Confirmed {
-			t.Errorf("%+v: %v, and %v", consent, policyErr, bindErr)
+		if (policyErr == nil) != skewed.Confirmed || (bindErr == nil) != skewed.Confirmed {
+			t.Errorf("%+v: %v, and %v", skewed, policyErr, bindErr)
 		}
 	}
 }

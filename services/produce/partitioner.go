@@ -84,6 +84,18 @@ func (s *Service) settlePartitioner(
 	return now, nil
 }
 
+// SampleMisfits returns the partitioners that contradict a sample of a topic's keys. Its errors are
+// retryable.
+func (s *Service) SampleMisfits(ctx context.Context, t *metadata.Topic) (partition.Misfits, error) {
+	query := holders.Query{Owner: admission.From(ctx).Owner(), Limit: maxSearchTime}
+	fit, err := s.holders.FindPartitioner(ctx, t, query)
+	if err != nil {
+		return 0, fmt.Errorf("compare the keys of topic %s with the partitioners: %s: %w",
+			t.Name, storage.Text(err), storage.ErrUnavailable)
+	}
+	return fit.ListMisfits(), nil
+}
+
 // doubtRefusal gives the refusal of an idempotent request an unknown outcome. The searches precede
 // deduplication, and can have let an earlier attempt pass. A sender of batches tracks that itself.
 func (r *Request) doubtRefusal(t *metadata.Topic, err error) error {

@@ -181,6 +181,8 @@ func TestDeletionWaitsForTheErasuresOfATable(t *testing.T) {
 		if code := res.Topics[0].ErrorCode; code != kerr.PolicyViolation.Code {
 			f.t.Errorf("Kafka's deletion gives the code %d, want %d", code, kerr.PolicyViolation.Code)
 		}
+		f.expect(0, "topic trim t --all --yes")
+		f.expect(5, "topic delete t --yes", "iceberg-1")
 		f.expect(0, "group reset t iceberg-1 --to latest")
 		f.expect(0, "topic delete t --yes")
 		f.expect(0, "topic delete --yes --accept unread-erasures "+other)

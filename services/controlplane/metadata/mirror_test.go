@@ -281,7 +281,9 @@ func TestCountOfLateRecordsNeverExpires(t *testing.T) {
 	for _, name := range []string{mirror.ReportGroup, "g"} {
 		must(t, m, &ChangeGroups{Changes: []GroupChange{{
 			TopicName: "orders", Topic: uid(1), Group: name, FollowsPromotion: true,
-			Change: group.Change{Kind: group.Store, Offsets: group.Offsets{mirror.Late{}.ToOffset(0)}, Copies: true},
+			Change: group.Change{
+				Kind: group.Store, Offsets: group.Offsets{mirror.Late{}.ToOffset(0, storage.CurrentLevel)}, Copies: true,
+			},
 		}}})
 	}
 	if marked, _ := m.View().PreviewExpiry(&ExpireGroups{Topic: uid(1)}); marked != 1 {

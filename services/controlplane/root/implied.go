@@ -81,9 +81,9 @@ func (s *State) ImplyRetention(c *UpdatePolicy, isDeclarative bool) {
 	}
 }
 
-// policiesAt returns a copy of the policies as a raise to a level leaves them. A policy that got its
-// compaction before storage.LevelImpliedRetention inherits a retention that nobody has chosen for
-// it. It cannot be told from one that has asked to inherit, so both stop, which only keeps more.
+// policiesAt returns a copy of the policies as a raise to a level leaves them. An older policy
+// with compaction can inherit a retention that nobody has chosen for it. It cannot be told from one
+// that has asked to inherit, so both stop, which only keeps more.
 func (s *State) policiesAt(level storage.Level) []NamedPolicy {
 	all := slices.Clone(s.Policies)
 	if s.Level >= storage.LevelImpliedInAll || level < storage.LevelImpliedInAll {

@@ -21,8 +21,9 @@ func (s *Service) ListTablesBeforeMarkers(ctx context.Context, t *metadata.Topic
 	if err != nil {
 		return nil, err
 	}
+	mayAddMarkers := len(in.topic.Compaction.ListSearching()) > 0
 	for _, g := range in.groups {
-		if strings.HasPrefix(g.Name, compaction.TableGroupPrefix) && isBeforeMarker(in.topic, g) {
+		if strings.HasPrefix(g.Name, compaction.TableGroupPrefix) && (mayAddMarkers || isBeforeMarker(in.topic, g)) {
 			groups = append(groups, g.Name)
 		}
 	}
@@ -32,7 +33,8 @@ func (s *Service) ListTablesBeforeMarkers(ctx context.Context, t *metadata.Topic
 func isBeforeMarker(t *metadata.Topic, g manifest.GroupPosition) bool {
 	p := plan{topic: t, groups: []manifest.GroupPosition{g}}
 	return slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
-		markers := t.Compaction.ListMarkers(r.ID, r.Start, storage.MaxOffset)
+		// A trimmed marker counts too, because the table must learn of that gap.
+		markers := t.Compaction.ListMarkers(r.ID, 0, storage.MaxOffset)
 		return len(markers) > 0 && p.hasGroupBefore(&rangePlan{Range: r}, slices.Max(markers)+1)
 	})
 }

@@ -66,7 +66,7 @@ A segment's space is freed when all of its records are deleted.`,
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&before, "before", "", "a `time`, such as 2026-01-01 or -30d")
+	fl.StringVar(&before, "before", "", "a `time`, such as 2026-01-01T00:00Z or -30d")
 	fl.BoolVar(&req.All, "all", false, "delete all records")
 	fl.BoolVar(&req.DryRun, "dry-run", false, "show what would be deleted")
 	fl.BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
