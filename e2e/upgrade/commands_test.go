@@ -132,7 +132,8 @@ func TestKeysDoNotMoveUncheckedWithMixedVersions(t *testing.T) {
 			return
 		}
 		run := func(line string) (code int, all string) {
-			cmd := exec.CommandContext(t.Context(), clients.binary, append(strings.Fields(line), "--server", b.URL())...)
+			args := append(strings.Fields(line), "--server", b.URL())
+			cmd := exec.CommandContext(t.Context(), clients.binary, args...)
 			cmd.Stdin = strings.NewReader("value")
 			code, _, all = runForCode(t, cmd)
 			return code, all

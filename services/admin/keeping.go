@@ -21,7 +21,11 @@ const namedReductions = 100
 func now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
 func (s *Service) confirmation(confirmed, isDeclarative bool) controlplane.Confirmation {
-	return controlplane.Confirmation{Confirmed: confirmed, IsDeclarative: isDeclarative, ClockFault: s.deps.ClockFault()}
+	return controlplane.Confirmation{
+		Confirmed:     confirmed,
+		IsDeclarative: isDeclarative,
+		ClockFault:    s.deps.ClockFault(),
+	}
 }
 
 // reductionsToProto counts all reductions, and names the listed ones.

@@ -45,7 +45,12 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 	if err != nil {
 		return nil, err
 	}
-	change := root.Change{Before: st, After: controlplane.Assume(st, assumed...), Time: now(), HoldsAll: u.IsDeclarative}
+	change := root.Change{
+		Before:   st,
+		After:    controlplane.Assume(st, assumed...),
+		Time:     now(),
+		HoldsAll: u.IsDeclarative,
+	}
 	next, err := s.applySettings(ctx, change.After, t, u, update)
 	if err != nil {
 		return nil, fmt.Errorf("topic %s: %w", t.Name, err)

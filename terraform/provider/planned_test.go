@@ -131,7 +131,8 @@ func TestPartitionerIsChangedOnlyWithConsent(t *testing.T) {
 	w.configure(orders("xxhash"))
 	w.wants(w.plan(failed), "while their keys move", `accept = ["moved-keys"]`)
 	accepting := func(word string) string {
-		return strings.Replace(orders("xxhash"), "  partitioner", fmt.Sprintf("  accept = [%q]\n  partitioner", word), 1)
+		accept := fmt.Sprintf("  accept = [%q]\n", word)
+		return strings.Replace(orders("xxhash"), "  partitioner", accept+"  partitioner", 1)
 	}
 	w.configure(accepting("all"))
 	w.wants(w.plan(failed), "want moved-keys or unread-erasures")

@@ -193,7 +193,9 @@ func TestFailoverReportsAFailedRewind(t *testing.T) {
 		s.catchUp(0, "")
 		m := s.open()
 		call(s.fixture, s.Client.Mirrors().CopyGroups, &v1.CopyGroupsRequest{
-			Topic: topic, Uid: m.uid, Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: 10}}}},
+			Topic:  topic,
+			Uid:    m.uid,
+			Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: 10}}}},
 		})
 		members := &team{fixture: s.fixture} // they have nothing to commit
 		leave := members.add()

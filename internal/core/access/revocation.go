@@ -150,7 +150,12 @@ func (r revocations) records() (out []*intrav1.RevocationRecord) {
 }
 
 func (r Revocation) record() *intrav1.RevocationRecord {
-	return &intrav1.RevocationRecord{User: r.User, Subject: r.Subject[:], Time: int64(r.Time), Expires: int64(r.Expires)}
+	return &intrav1.RevocationRecord{
+		User:    r.User,
+		Subject: r.Subject[:],
+		Time:    int64(r.Time),
+		Expires: int64(r.Expires),
+	}
 }
 
 func revocationOf(m *intrav1.RevocationRecord) (*Revocation, error) {

@@ -282,7 +282,9 @@ func TestCountOfLateRecordsNeverExpires(t *testing.T) {
 		must(t, m, &ChangeGroups{Changes: []GroupChange{{
 			TopicName: "orders", Topic: uid(1), Group: name, FollowsPromotion: true,
 			Change: group.Change{
-				Kind: group.Store, Offsets: group.Offsets{mirror.Late{}.ToOffset(0, storage.CurrentLevel)}, Copies: true,
+				Kind:    group.Store,
+				Offsets: group.Offsets{mirror.Late{}.ToOffset(0, storage.CurrentLevel)},
+				Copies:  true,
 			},
 		}}})
 	}

@@ -239,7 +239,10 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) (_ []h
 	// For each deleting setting that the update changes, record the former value, or that the
 	// setting was inherited.
 	undo := heldChange{
-		version: version, end: c.Time + storage.Time(retainrules.HoldDuration), keepsAll: c.Create, holdsAll: c.HoldsAll,
+		version:  version,
+		end:      c.Time + storage.Time(retainrules.HoldDuration),
+		keepsAll: c.Create,
+		holdsAll: c.HoldsAll,
 	}
 	next := p.Settings.Change(c.Change, c.Unset)
 	for _, name := range named {

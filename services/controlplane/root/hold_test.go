@@ -354,7 +354,8 @@ func BenchmarkReductionsOf10000HeldTopics(b *testing.B) {
 		Nonce: nonce(1), ExpectVersion: 1, Change: Settings{RetentionMaxAge: age(time.Hour)}, Time: 1,
 	})
 	for b.Loop() {
-		if n := len((Change{Before: before, After: after, Time: 1}).Reductions(slices.Values(topics))); n != len(topics) {
+		change := Change{Before: before, After: after, Time: 1}
+		if n := len(change.Reductions(slices.Values(topics))); n != len(topics) {
 			b.Fatalf("got %d reductions, want %d", n, len(topics))
 		}
 	}

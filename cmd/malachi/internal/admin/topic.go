@@ -128,9 +128,9 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
 		}
 		if t := resp.GetTopic(); t.GetKafkaPartitions() > 1 && t.GetPartitionerProvisional() && !resp.GetExisted() {
-			terminal.Say(std.Err, "if librdkafka or sarama will write keys after Malachi's clients, they need the same "+
-				"partitioner. Before the first write, run `malachi topic update %s --partitioner NAME`, where NAME is "+
-				"crc32 for librdkafka or fnv1a for sarama", t.GetName())
+			terminal.Say(std.Err, "if librdkafka or sarama will write keys after Malachi's clients, they need the "+
+				"same partitioner. Before the first write, run `malachi topic update %s --partitioner NAME`, where "+
+				"NAME is crc32 for librdkafka or fnv1a for sarama", t.GetName())
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
@@ -515,7 +515,8 @@ is refused while an Iceberg table has not applied all of the topic's erasures.`,
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
 	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
-	now := cmd.Flags().Bool("now", false, "discard what is not uploaded or published, without a flush or a final upload")
+	now := cmd.Flags().Bool("now", false,
+		"discard what is not uploaded or published, without a flush or a final upload")
 	flags.Accept(cmd, &accept, consent.UnreadErasures)
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -300,14 +300,14 @@ waiting then, check that the [adoption](#malachiadoptionfails) has finished, and
 
 ### MalachiDeletionHeld
 
-A change of a policy or a binding makes a topic keep fewer records, and the request did not confirm
-that. Because the topic is protected, or the change comes from Terraform, the deletion is
-[held](operate/deletion.md#the-hold) for a day, and then starts.
+A change of a policy, a binding or an override makes a topic keep fewer records, and the request
+did not confirm that. Because the topic is protected, or the change comes from Terraform, the
+deletion is [held](operate/deletion.md#the-hold) for a day, and then starts.
 
 \`malachi cluster status\` names the first topic and the time at which its deletion starts.
 \`malachi topic describe TOPIC\` shows what the topic will keep. If the change was a mistake, change
-the setting back: nothing is lost. If it was intended, wait, or repeat the command with \`--yes\` to
-delete now.
+the setting back: nothing is lost. If it was intended, wait, or delete now with
+\`malachi topic bind TOPIC POLICY --yes\`.
 
 The alert also fires if such a change shortens the retention that a compacted topic inherits. That
 [hold](operate/deletion.md#compaction-with-a-retention) lasts until you confirm or revert the
