@@ -1,10 +1,5 @@
 // The screens of a running shop. With SCREENSHOTS=DIR, the data is larger and the screens are saved.
-import {
-  Code,
-  Consumer,
-  GroupConsumer,
-  type ProducerRecord,
-} from "@malachilog/client";
+import { Code, Consumer, GroupConsumer, type ProducerRecord } from "@malachilog/client";
 import { ClusterRole } from "@malachilog/client/v1/access_pb";
 import { expect, type Route } from "@playwright/test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -35,10 +30,7 @@ function orders(count: number): ProducerRecord[] {
 }
 
 async function commitEnd(cluster: Cluster, group: string): Promise<void> {
-  const to = {
-    case: "start",
-    value: { at: { case: "latest", value: true } },
-  } as const;
+  const to = { case: "start", value: { at: { case: "latest", value: true } } } as const;
   await expect(() => cluster.groups.resetGroup({ topic, group, to })).toPass();
 }
 
@@ -47,11 +39,8 @@ let background: Promise<unknown> | undefined;
 
 test.beforeAll(async ({ cluster }) => {
   const { admin } = cluster;
-  const change = (call: () => Promise<unknown>): Promise<void> =>
-    expect(call).toPass();
-  const days = (n: bigint) => ({
-    bound: { case: "max" as const, value: { seconds: n * 86400n } },
-  });
+  const change = (call: () => Promise<unknown>): Promise<void> => expect(call).toPass();
+  const days = (n: bigint) => ({ bound: { case: "max" as const, value: { seconds: n * 86400n } } });
   const setLocal = (bytes: bigint, delay: bigint): Promise<void> =>
     change(() =>
       admin.updatePolicy({
@@ -63,26 +52,10 @@ test.beforeAll(async ({ cluster }) => {
       }),
     );
   await cluster.start(0, 1, 2);
-  await change(() =>
-    admin.createPolicy({
-      name: "orders",
-      nonce: "o",
-      settings: { retentionMaxAge: days(365n) },
-    }),
-  );
-  await change(() =>
-    admin.createPolicy({
-      name: "week",
-      nonce: "w",
-      settings: { retentionMaxAge: days(7n) },
-    }),
-  );
+  await change(() => admin.createPolicy({ name: "orders", nonce: "o", settings: { retentionMaxAge: days(365n) } }));
+  await change(() => admin.createPolicy({ name: "week", nonce: "w", settings: { retentionMaxAge: days(7n) } }));
   await setLocal(BigInt(rounds * 50_000), 0n);
-  await cluster.addTopic(topic, {
-    policy: "orders",
-    initialRanges: 2,
-    labels: { team: "checkout" },
-  });
+  await cluster.addTopic(topic, { policy: "orders", initialRanges: 2, labels: { team: "checkout" } });
   for (const [i, name] of [
     "shop.payments",
     "shop.inventory",
@@ -90,10 +63,7 @@ test.beforeAll(async ({ cluster }) => {
     "web.access-log",
     "audit.events",
   ].entries()) {
-    await cluster.addTopic(name, {
-      policy: i % 3 ? "week" : "",
-      labels: { team: name.split(".")[0] ?? "" },
-    });
+    await cluster.addTopic(name, { policy: i % 3 ? "week" : "", labels: { team: name.split(".")[0] ?? "" } });
     await cluster.produce(name, orders(rounds * 70 * (i + 1)));
     await change(() => admin.rollTopic({ topic: name }));
   }
@@ -105,32 +75,20 @@ test.beforeAll(async ({ cluster }) => {
     }
   };
   await phase();
-  await cluster.changeRanges(topic, 4, () =>
-    admin.splitRange({ topic, range: "0" }),
-  );
+  await cluster.changeRanges(topic, 4, () => admin.splitRange({ topic, range: "0" }));
   await phase();
   await commitEnd(cluster, "analytics");
-  await cluster.changeRanges(topic, 6, () =>
-    admin.splitRange({ topic, range: "1" }),
-  );
-  await cluster.changeRanges(topic, 8, () =>
-    admin.splitRange({ topic, range: "2" }),
-  );
+  await cluster.changeRanges(topic, 6, () => admin.splitRange({ topic, range: "1" }));
+  await cluster.changeRanges(topic, 8, () => admin.splitRange({ topic, range: "2" }));
   await phase();
   // A flush would also override the following delay for a few seconds.
   await expect(async () => {
     const { segments } = await admin.listSegments({ topic });
-    expect(
-      segments.filter(
-        (s) => (s.end ?? s.base) > s.base && s.sealTime && !s.object,
-      ),
-    ).toEqual([]);
+    expect(segments.filter((s) => (s.end ?? s.base) > s.base && s.sealTime && !s.object)).toEqual([]);
   }).toPass();
   await setLocal(BigInt(rounds * 50_000), 3600n);
   await commitEnd(cluster, "search-index");
-  await cluster.changeRanges(topic, 9, () =>
-    admin.mergeRanges({ topic, ranges: ["4", "5"] }),
-  );
+  await cluster.changeRanges(topic, 9, () => admin.mergeRanges({ topic, ranges: ["4", "5"] }));
   await phase();
 
   await commitEnd(cluster, "billing");
@@ -141,24 +99,14 @@ test.beforeAll(async ({ cluster }) => {
   };
   const produce = async (): Promise<void> => {
     for (;;) {
-      await cluster.produce(
-        topic,
-        orders(Math.round(rounds * (4 + 3 * Math.sin(Date.now() / 5000)))),
-      );
+      await cluster.produce(topic, orders(Math.round(rounds * (4 + 3 * Math.sin(Date.now() / 5000)))));
       await sleep(500, undefined, { signal });
     }
   };
   background = Promise.allSettled([
     produce(),
     drain(new Consumer(cluster.client, topic, { from: "latest", signal })),
-    ...[1, 2].map((n) =>
-      drain(
-        new GroupConsumer(cluster.client, topic, "billing", {
-          name: `billing-${n}`,
-          signal,
-        }),
-      ),
-    ),
+    ...[1, 2].map((n) => drain(new GroupConsumer(cluster.client, topic, "billing", { name: `billing-${n}`, signal }))),
   ]);
 });
 
@@ -169,27 +117,16 @@ test.afterAll(async () => {
 
 test("the overview shows a healthy cluster", async ({ ui, page, cluster }) => {
   await ui.open("/");
-  await expect(
-    page.getByRole("region", { name: "Health" }).getByRole("heading"),
-  ).toHaveText("Healthy", repair);
+  await expect(page.getByRole("region", { name: "Health" }).getByRole("heading")).toHaveText("Healthy", repair);
   await expect(ui.rows("brokers")).toHaveText(
-    cluster.hosts.map(
-      (host) =>
-        new RegExp(`^${host} [0-9a-f]{16}serving *eu-central-1.*free of`),
-    ),
+    cluster.hosts.map((host) => new RegExp(`^${host} [0-9a-f]{16}serving *eu-central-1.*free of`)),
   );
-  await expect(ui.fact("Oldest data not in the bucket")).toHaveText(
-    /\d (s|min)$/,
-  );
-  await expect(
-    page.getByRole("figure", { name: "Records per second" }),
-  ).toHaveText(/Produced:?[1-9].*Fetched:?[1-9]/);
+  await expect(ui.fact("Oldest data not in the bucket")).toHaveText(/\d (s|min)$/);
+  await expect(page.getByRole("figure", { name: "Records per second" })).toHaveText(/Produced:?[1-9].*Fetched:?[1-9]/);
   if (process.env.SCREENSHOTS) await sleep(40_000); // fills the charts
   await ui.inspect("overview");
   await ui.go("/topics");
-  await expect(ui.rows("topics").filter({ hasText: topic })).toContainText(
-    "iB",
-  );
+  await expect(ui.rows("topics").filter({ hasText: topic })).toContainText("iB");
   await ui.inspect("topics");
   await ui.go(`/topics/${topic}`);
   await ui.inspect("records");
@@ -197,11 +134,7 @@ test("the overview shows a healthy cluster", async ({ ui, page, cluster }) => {
   await ui.inspect("record");
 });
 
-test("the storage map shows splits, merges, tiers and groups", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("the storage map shows splits, merges, tiers and groups", async ({ ui, page, cluster }) => {
   await ui.open(`/topics/${topic}/map`);
   const plot = page.getByRole("application");
   for (const tier of ["open", "local", "uploaded", "evicted"])
@@ -211,15 +144,8 @@ test("the storage map shows splits, merges, tiers and groups", async ({
   const pinOf = async (n: number): Promise<number> =>
     (await plot.locator(`.group-${n} circle`).last().boundingBox())?.x ?? NaN;
   await expect(async () => {
-    const [analytics, billing, search] = [
-      await pinOf(0),
-      await pinOf(1),
-      await pinOf(2),
-    ];
-    expect(
-      analytics < search && search < billing,
-      `${analytics}, ${search}, ${billing}`,
-    ).toBe(true);
+    const [analytics, billing, search] = [await pinOf(0), await pinOf(1), await pinOf(2)];
+    expect(analytics < search && search < billing, `${analytics}, ${search}, ${billing}`).toBe(true);
   }).toPass();
 
   await plot.press("ArrowLeft");
@@ -233,81 +159,47 @@ test("the storage map shows splits, merges, tiers and groups", async ({
   await ui.inspect("map");
 
   await ui.go(`/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}`); // a long history
-  await expect
-    .poll(() => plot.locator(".cell").count())
-    .toBeLessThanOrEqual(2 * 9 + 4);
-  const first =
-    (await cluster.admin.listSegments({ topic })).segments[0]?.id ?? "";
-  await ui.go(
-    `/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}&segment=${first}`,
-  );
+  await expect.poll(() => plot.locator(".cell").count()).toBeLessThanOrEqual(2 * 9 + 4);
+  const first = (await cluster.admin.listSegments({ topic })).segments[0]?.id ?? "";
+  await ui.go(`/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}&segment=${first}`);
   await expect(ui.rows("segments").nth(rounds - 1)).toBeVisible(); // a failover seals one more
   await ui.button("Zoom in").click();
   await expect(ui.fact("Tier")).toHaveText("Only in the bucket");
 });
 
-test("groups show their lag and stuck members, and a reset is previewed", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("groups show their lag and stuck members, and a reset is previewed", async ({ ui, page, cluster }) => {
   await ui.open("/groups");
-  await expect(ui.rows("groups").filter({ hasText: "analytics" })).toHaveText(
-    /[\d,]{5}.*\d (s|min)no members/,
-  );
+  await expect(ui.rows("groups").filter({ hasText: "analytics" })).toHaveText(/[\d,]{5}.*\d (s|min)no members/);
   await ui.inspect("groups");
   await page.getByRole("link", { name: "billing" }).click();
-  await expect(ui.rows("members")).toHaveText([
-    /billing-\dactive#\d/,
-    /billing-\dactive#\d/,
-  ]);
+  await expect(ui.rows("members")).toHaveText([/billing-\dactive#\d/, /billing-\dactive#\d/]);
   await ui.go(`/groups/${topic}/search-index`);
   await expect(async () => {
     await cluster.ensureMember(topic, "search-index", "indexer-1");
-    await expect(ui.rows("members").first()).toHaveText(/indexer-1stuck for/, {
-      timeout: 5000,
-    });
+    await expect(ui.rows("members").first()).toHaveText(/indexer-1stuck for/, { timeout: 5000 });
   }).toPass();
   await ui.inspect("group");
 
   await ui.go(`/groups/${topic}/analytics`);
-  const before = await cluster.groups.describeGroup({
-    topic,
-    group: "analytics",
-  });
+  const before = await cluster.groups.describeGroup({ topic, group: "analytics" });
   await ui.button("Reset").click();
   await expect(ui.fact("Effect")).toContainText("will be redelivered");
   await ui.button("Latest").click();
   await expect(ui.fact("Effect")).toContainText("will be skipped");
   await ui.inspect("reset");
-  expect(
-    (await cluster.groups.describeGroup({ topic, group: "analytics" })).cursor,
-  ).toBe(before.cursor);
+  expect((await cluster.groups.describeGroup({ topic, group: "analytics" })).cursor).toBe(before.cursor);
   await ui.confirm("analytics", "Reset group", `--to ${before.cursor}`);
   await expect
-    .poll(async () =>
-      Number(
-        (await cluster.groups.describeGroup({ topic, group: "analytics" })).lag,
-      ),
-    )
+    .poll(async () => Number((await cluster.groups.describeGroup({ topic, group: "analytics" })).lag))
     .toBeLessThan(Number(before.lag));
 });
 
-test("a policy change is previewed before it deletes anything", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("a policy change is previewed before it deletes anything", async ({ ui, page, cluster }) => {
   await ui.open("/policies");
-  await expect(ui.rows("policies")).toHaveText([
-    /^default/,
-    /^orders.*365d/,
-    /^week.*7d/,
-  ]);
+  await expect(ui.rows("policies")).toHaveText([/^default/, /^orders.*365d/, /^week.*7d/]);
   await ui.inspect("policies");
   await page.getByRole("link", { name: "week" }).click();
-  const row = (name: string) =>
-    page.getByRole("group", { name: `Setting ${name}` });
+  const row = (name: string) => page.getByRole("group", { name: `Setting ${name}` });
   await expect(row("retention_max_age")).toContainText("7dset here");
   await expect(row("replication_factor")).toContainText("3built in");
   await expect(row("acks")).toContainText("quorumbuilt in");
@@ -315,9 +207,7 @@ test("a policy change is previewed before it deletes anything", async ({
   await row("retention_max_bytes").getByRole("textbox").fill("1 potato");
   await ui.inspect("policy");
   await ui.button("Preview").click();
-  await expect(ui.dialog.getByRole("alert")).toContainText(
-    'retention_max_bytes: "1 potato" is not a size',
-  );
+  await expect(ui.dialog.getByRole("alert")).toContainText('retention_max_bytes: "1 potato" is not a size');
   await expect(ui.button("Retry")).toBeHidden();
   await expect(ui.button("Apply")).toBeDisabled();
   await ui.button("Cancel").click();
@@ -325,11 +215,7 @@ test("a policy change is previewed before it deletes anything", async ({
   await row("retention_max_age").getByRole("textbox").clear();
   await ui.button("Preview").click();
   await expect(ui.fact("Deleted")).toHaveText(/[1-9].* KiB/);
-  await expect(ui.rows("effects")).toHaveText([
-    /^audit\.events/,
-    /^shop\.inventory/,
-    /^web\.clicks/,
-  ]);
+  await expect(ui.rows("effects")).toHaveText([/^audit\.events/, /^shop\.inventory/, /^web\.clicks/]);
   await ui.inspect("policy-preview");
 
   // The confirmation does not cover a topic that has got the policy since the preview.
@@ -337,22 +223,17 @@ test("a policy change is previewed before it deletes anything", async ({
   await ui.dialog.getByLabel("to confirm").fill("week");
   await ui.button("Apply").click();
   await expect(ui.dialog).toContainText("changed since the preview");
-  await expect(
-    ui.rows("reductions").filter({ hasText: "latecomer" }),
-  ).toHaveCount(1);
+  await expect(ui.rows("reductions").filter({ hasText: "latecomer" })).toHaveCount(1);
   await cluster.admin.deleteTopic({ name: "latecomer", flushTimeout: {} });
   await ui.button("Apply").click();
-  await expect(
-    ui.rows("reductions").filter({ hasText: "latecomer" }),
-  ).toHaveCount(0);
+  await expect(ui.rows("reductions").filter({ hasText: "latecomer" })).toHaveCount(0);
   await ui.confirm("week", "Apply");
   await expect(row("retention_max_bytes")).toContainText("0Bset here");
-  const { settings } =
-    (await cluster.admin.describePolicy({ name: "week" })).policy ?? {};
-  expect([
-    settings?.retentionMaxAge,
-    settings?.retentionMaxBytes?.bound,
-  ]).toEqual([undefined, { case: "max", value: 0n }]);
+  const { settings } = (await cluster.admin.describePolicy({ name: "week" })).policy ?? {};
+  expect([settings?.retentionMaxAge, settings?.retentionMaxBytes?.bound]).toEqual([
+    undefined,
+    { case: "max", value: 0n },
+  ]);
 });
 
 test("an admin manages users and keys", async ({ ui, page, cluster }) => {
@@ -360,9 +241,7 @@ test("an admin manages users and keys", async ({ ui, page, cluster }) => {
   await ui.open("/access");
   await ui.button("Create user").click();
   await ui.dialog.getByLabel("Name").fill("checkout");
-  await ui.dialog
-    .getByLabel("Write", { exact: true })
-    .fill("shop.*, web.clicks");
+  await ui.dialog.getByLabel("Write", { exact: true }).fill("shop.*, web.clicks");
   await ui.dialog.getByLabel("Write limit").fill("20MiB");
   await ui.inspect("user");
   await ui.button("Create").click();
@@ -387,41 +266,24 @@ test("an admin manages users and keys", async ({ ui, page, cluster }) => {
         headers: { authorization: `Bearer ${key}` },
       })
     ).status;
-  await expect
-    .poll(async () => [await post("web.clicks"), await post("audit.events")])
-    .toEqual([200, 403]);
-  await expect(
-    ui.rows("denials").filter({ hasText: "checkout" }),
-  ).toContainText("write audit.events");
+  await expect.poll(async () => [await post("web.clicks"), await post("audit.events")]).toEqual([200, 403]);
+  await expect(ui.rows("denials").filter({ hasText: "checkout" })).toContainText("write audit.events");
   const user = ui.rows("users").filter({ hasText: "checkout" });
-  await expect(user).toContainText(
-    /write shop\.\*.*Last used.*write 20 MiB\/s/,
-  );
+  await expect(user).toContainText(/write shop\.\*.*Last used.*write 20 MiB\/s/);
   await ui.inspect("access");
 
   await user.getByRole("button", { name: /^Revoke key/ }).click();
-  await ui.confirm(
-    (await user.locator(".mono").textContent()) ?? "",
-    "Revoke key",
-  );
+  await ui.confirm((await user.locator(".mono").textContent()) ?? "", "Revoke key");
   await expect.poll(() => post("web.clicks")).toBe(401);
-  expect(
-    await page.evaluate(() =>
-      JSON.stringify([sessionStorage, localStorage, document.cookie]),
-    ),
-  ).not.toContain("mlk_");
+  expect(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage, document.cookie]))).not.toContain(
+    "mlk_",
+  );
   await ui.button("Sign out").click();
   await expect(page.getByLabel("API key")).toBeVisible();
 });
 
-test("a user with few grants is offered only those", async ({
-  ui,
-  page,
-  cluster,
-}) => {
-  const key = await cluster.addUser("billing", {
-    consume: [`${topic}/billing`],
-  });
+test("a user with few grants is offered only those", async ({ ui, page, cluster }) => {
+  const key = await cluster.addUser("billing", { consume: [`${topic}/billing`] });
   await page.goto(cluster.url);
   await page.getByLabel("API key").fill(key.slice(0, -1));
   await ui.button("Sign in with a key").click();
@@ -429,38 +291,36 @@ test("a user with few grants is offered only those", async ({
   await ui.inspect("sign-in");
 
   await ui.open("/", key);
-  await expect(
-    page.getByRole("navigation", { name: "Main" }).getByRole("link"),
-  ).toHaveText(["Topics", "Consumer groups", "Schemas", "Access"]);
+  await expect(page.getByRole("navigation", { name: "Main" }).getByRole("link")).toHaveText([
+    "Topics",
+    "Consumer groups",
+    "Schemas",
+    "Access",
+  ]);
   await expect(ui.rows("topics")).toHaveText([/^shop\.orders/]);
   await expect(ui.button("Create topic")).toBeHidden();
   await page.getByRole("link", { name: topic }).click();
   await expect(ui.records.first()).toContainText("customer-");
-  await expect(
-    page.getByRole("navigation", { name: "Topic" }).getByRole("link"),
-  ).toHaveText(["Records", "Consumer groups", "Settings", "Details"]);
-  await expect(
-    page.getByRole("button", { name: /^(Produce|Resize|Delete)$/ }),
-  ).toHaveCount(0);
+  await expect(page.getByRole("navigation", { name: "Topic" }).getByRole("link")).toHaveText([
+    "Records",
+    "Consumer groups",
+    "Settings",
+    "Details",
+  ]);
+  await expect(page.getByRole("button", { name: /^(Produce|Resize|Delete)$/ })).toHaveCount(0);
   await ui.go("/groups");
   await expect(ui.rows("groups")).toHaveText([/^billing/]);
   await ui.go("/access");
   await expect(ui.fact("Grants")).toHaveText(`consume ${topic}/billing`);
   await expect(ui.button("Create user")).toBeHidden();
-  expect(
-    (await cluster.access.getAccessStatus({})).denials.filter(
-      (d) => d.user === "billing",
-    ),
-  ).toEqual([]);
+  expect((await cluster.access.getAccessStatus({})).denials.filter((d) => d.user === "billing")).toEqual([]);
 
   await ui.go("/topics/shop.payments");
   await expect(page.getByRole("alert")).toContainText("lacks the grant");
   await expect(() =>
     cluster.access
       .deleteUser({ name: "billing" })
-      .catch((error: unknown) =>
-        expect(error).toMatchObject({ code: Code.NotFound }),
-      ),
+      .catch((error: unknown) => expect(error).toMatchObject({ code: Code.NotFound })),
   ).toPass();
   await expect(page.getByText(/You were signed out.*revoked/)).toBeVisible();
 });
@@ -470,21 +330,14 @@ test("a person signs in with OIDC, and stays signed in through expiry and an out
   page,
   cluster,
 }) => {
-  const user = {
-    name: "sre",
-    oidc: ["groups=sre"],
-    grants: { cluster: ClusterRole.VIEW },
-  };
+  const user = { name: "sre", oidc: ["groups=sre"], grants: { cluster: ClusterRole.VIEW } };
   await expect(() => cluster.access.putUser({ user })).toPass();
   await page.route(/googleapis/, (route) => route.abort()); // the issuer's own pages ask for a font
   await ui.go("/policies");
   const authorization = page.waitForRequest(/\/auth\?/);
   await page.getByRole("button", { name: /^Sign in with 127/ }).click();
   const asked = new URL((await authorization).url()).searchParams;
-  expect([asked.get("audience"), asked.get("prompt")]).toEqual([
-    "malachi",
-    null,
-  ]);
+  expect([asked.get("audience"), asked.get("prompt")]).toEqual(["malachi", null]);
   await page.locator("[name=login]").fill("ann");
   await page.locator("[name=password]").fill("any");
   await page.keyboard.press("Enter");
@@ -497,23 +350,14 @@ test("a person signs in with OIDC, and stays signed in through expiry and an out
   await expect(ui.fact("Signed in as")).toHaveText("sre");
   const expiry = await ui.fact("Token expires").textContent();
   await page.route(`${cluster.issuer}/token`, (route) => route.abort());
-  await expect(
-    page.getByText(
-      "Your sign-in could not be renewed. The console keeps retrying.",
-    ),
-  ).toBeVisible();
+  await expect(page.getByText("Your sign-in could not be renewed. The console keeps retrying.")).toBeVisible();
   await page.unroute(`${cluster.issuer}/token`);
   await expect(page.getByText("could not be renewed")).toHaveCount(0);
   await expect(ui.fact("Token expires")).not.toHaveText(expiry ?? "");
 
   // The issuer refuses a refresh token that it does not know.
   await page.route(`${cluster.issuer}/token`, (route) =>
-    route.continue({
-      postData:
-        "grant_type=refresh_token&client_id=console&refresh_token=unknown",
-    }),
+    route.continue({ postData: "grant_type=refresh_token&client_id=console&refresh_token=unknown" }),
   );
-  await expect(
-    page.getByText("You were signed out: the issuer has ended the session"),
-  ).toBeVisible();
+  await expect(page.getByText("You were signed out: the issuer has ended the session")).toBeVisible();
 });

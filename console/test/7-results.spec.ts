@@ -5,49 +5,29 @@ import { readFileSync } from "node:fs";
 import { type Cluster, numbered } from "./cluster";
 import { test } from "./fixtures";
 
-async function erase(
-  cluster: Cluster,
-  topic: string,
-  key: string,
-): Promise<void> {
-  const request = {
-    topic,
-    key: { form: { case: "text", value: key } },
-  } as const;
-  await expect(() =>
-    cluster.client.service(CompactionService).eraseKey(request),
-  ).toPass();
+async function erase(cluster: Cluster, topic: string, key: string): Promise<void> {
+  const request = { topic, key: { form: { case: "text", value: key } } } as const;
+  await expect(() => cluster.client.service(CompactionService).eraseKey(request)).toPass();
 }
 
 async function readValues(cluster: Cluster, topic: string): Promise<string[]> {
   const values = [];
-  for await (const r of new Consumer(cluster.client, topic, {
-    exitAtEnd: true,
-  })) {
+  for await (const r of new Consumer(cluster.client, topic, { exitAtEnd: true })) {
     values.push(Buffer.from(r.value).toString());
   }
   return values.sort();
 }
 
-async function saveFile(
-  page: Page,
-  click: () => Promise<void>,
-): Promise<{ name: string; values: string[] }> {
+async function saveFile(page: Page, click: () => Promise<void>): Promise<{ name: string; values: string[] }> {
   const [file] = await Promise.all([page.waitForEvent("download"), click()]);
   const lines = readFileSync(await file.path(), "utf8")
     .split("\n")
     .filter(Boolean);
-  const values = lines.map(
-    (line) => (JSON.parse(line) as { value: { text: string } }).value.text,
-  );
+  const values = lines.map((line) => (JSON.parse(line) as { value: { text: string } }).value.text);
   return { name: file.suggestedFilename(), values };
 }
 
-test("an erased key leaves a live search, and its open record", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("an erased key leaves a live search, and its open record", async ({ ui, page, cluster }) => {
   await cluster.addTopic("erased");
   await cluster.produce("erased", numbered(10));
   await ui.open("/topics/erased/records?live=1&q=record"); // the marker does not match
@@ -61,16 +41,10 @@ test("an erased key leaves a live search, and its open record", async ({
   expect(readFileSync(await ui.download(), "utf8")).not.toContain("record-3.");
 });
 
-test("an erased key leaves the live tail of a user who can only read", async ({
-  ui,
-  cluster,
-}) => {
+test("an erased key leaves the live tail of a user who can only read", async ({ ui, cluster }) => {
   await cluster.addTopic("erased.read");
   await cluster.produce("erased.read", numbered(11));
-  await ui.open(
-    "/topics/erased.read/records?live=1",
-    await cluster.addUser("watcher", { read: ["erased.read"] }),
-  );
+  await ui.open("/topics/erased.read/records?live=1", await cluster.addUser("watcher", { read: ["erased.read"] }));
   const rows = ui.records.filter({ hasText: "k0" });
   await expect(rows).toHaveCount(2);
   await erase(cluster, "erased.read", "k0");
@@ -78,63 +52,33 @@ test("an erased key leaves the live tail of a user who can only read", async ({
   await expect(ui.records).toHaveCount(10);
 });
 
-test("a download has every match of its search, or says that it does not", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("a download has every match of its search, or says that it does not", async ({ ui, page, cluster }) => {
   await cluster.addTopic("matches");
   await cluster.produce("matches", [{ value: "other" }, ...numbered(8000)]);
   const click = (name: string) => () => ui.button(name).click();
   await ui.open("/topics/matches");
-  expect(
-    (await saveFile(page, click("Download as JSON Lines"))).values,
-  ).toHaveLength(100);
-  await expect(
-    page.getByText("Saved the list of 100 records. The topic has more"),
-  ).toBeVisible();
+  expect((await saveFile(page, click("Download as JSON Lines"))).values).toHaveLength(100);
+  await expect(page.getByText("Saved the list of 100 records. The topic has more")).toBeVisible();
 
   for (const direction of ["&from=earliest", ""]) {
     await ui.go(`/topics/matches/records?q=record${direction}`);
-    await expect(
-      page.getByText(`records, ${direction ? "oldest" : "newest"} first`),
-    ).toContainText("searched");
-    await expect(ui.records.first()).toContainText(
-      direction ? "record-0." : "record-7999.",
-    );
+    await expect(page.getByText(`records, ${direction ? "oldest" : "newest"} first`)).toContainText("searched");
+    await expect(ui.records.first()).toContainText(direction ? "record-0." : "record-7999.");
     const file = await saveFile(page, click("Download as JSON Lines"));
-    expect(file).toEqual({
-      name: "matches.jsonl",
-      values: numbered(8000).map((r) => r.value),
-    });
-    await expect(
-      page.getByText("Saved 8,000 records: every match of this search."),
-    ).toBeVisible();
+    expect(file).toEqual({ name: "matches.jsonl", values: numbered(8000).map((r) => r.value) });
+    await expect(page.getByText("Saved 8,000 records: every match of this search.")).toBeVisible();
   }
 
   let pages = 0;
-  await page.route(/ReadLast/, (route) =>
-    pages++ === 0 ? route.continue() : undefined,
-  );
+  await page.route(/ReadLast/, (route) => (pages++ === 0 ? route.continue() : undefined));
   await ui.button("Download as JSON Lines").click();
-  await expect(
-    page.getByText("The download has 1,000 records so far."),
-  ).toBeVisible();
+  await expect(page.getByText("The download has 1,000 records so far.")).toBeVisible();
   const part = await saveFile(page, click("Stop and save"));
-  expect([part.name, part.values.length]).toEqual([
-    "matches.partial.jsonl",
-    1000,
-  ]);
-  await expect(
-    page.getByText("the file may lack matches: the search was stopped"),
-  ).toBeVisible();
+  expect([part.name, part.values.length]).toEqual(["matches.partial.jsonl", 1000]);
+  await expect(page.getByText("the file may lack matches: the search was stopped")).toBeVisible();
 });
 
-test("a repeated submission stores one record", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("a repeated submission stores one record", async ({ ui, page, cluster }) => {
   await cluster.addTopic("once", { initialRanges: 4 });
   const submit = ui.dialog.getByRole("button", { name: "Produce" });
   const fill = async (value: string): Promise<void> => {
@@ -147,13 +91,9 @@ test("a repeated submission stores one record", async ({
   };
   await ui.open("/topics/once");
   await fill("lost");
-  await page.route(/\/Produce$/, (route) =>
-    route.fetch().then(() => route.abort()),
-  );
+  await page.route(/\/Produce$/, (route) => route.fetch().then(() => route.abort()));
   await submit.click();
-  await expect(ui.dialog.getByRole("alert")).toContainText(
-    /Failed to fetch.*may have been stored/,
-  );
+  await expect(ui.dialog.getByRole("alert")).toContainText(/Failed to fetch.*may have been stored/);
   await page.unroute(/\/Produce$/);
   await submit.click();
   await finish();
@@ -162,23 +102,13 @@ test("a repeated submission stores one record", async ({
   for (const value of ["clicked", "clicked"]) {
     await fill(value);
     await expect(submit).toBeEnabled();
-    await submit.evaluate((button: HTMLElement) =>
-      [1, 2].forEach(() => button.click()),
-    );
+    await submit.evaluate((button: HTMLElement) => [1, 2].forEach(() => button.click()));
     await finish();
   }
-  expect(await readValues(cluster, "once")).toEqual([
-    "clicked",
-    "clicked",
-    "lost",
-  ]);
+  expect(await readValues(cluster, "once")).toEqual(["clicked", "clicked", "lost"]);
 });
 
-test("the storage map dates the split of an idle topic", async ({
-  ui,
-  page,
-  cluster,
-}) => {
+test("the storage map dates the split of an idle topic", async ({ ui, page, cluster }) => {
   const topic = "idle";
   await cluster.addTopic(topic);
   await cluster.produce(topic, numbered(5));
@@ -186,9 +116,7 @@ test("the storage map dates the split of an idle topic", async ({
   const sealed = Date.now();
   await expect.poll(() => Date.now()).toBeGreaterThan(sealed + 1000);
   const before = Date.now();
-  await cluster.changeRanges(topic, 3, () =>
-    cluster.admin.splitRange({ topic, range: "0" }),
-  );
+  await cluster.changeRanges(topic, 3, () => cluster.admin.splitRange({ topic, range: "0" }));
   await cluster.produce(topic, numbered(20));
   await ui.open(`/topics/${topic}/map?from=${before}`); // the map leaves out a change before its window
   await expect(page.locator(".change text")).toHaveText(["split"]);

@@ -17,17 +17,9 @@ import { loadSession, saveSession } from "./session";
 
 export const serverUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
-export function createClient(
-  credential: Credential | undefined,
-  retryTimeoutMs = 3000,
-): Client {
+export function createClient(credential: Credential | undefined, retryTimeoutMs = 3000): Client {
   // The sign-in page warns about plain HTTP.
-  return new Client({
-    servers: [serverUrl],
-    credential,
-    allowInsecureCredential: true,
-    retryTimeoutMs,
-  });
+  return new Client({ servers: [serverUrl], credential, allowInsecureCredential: true, retryTimeoutMs });
 }
 
 let renewal: Promise<void> | undefined;
@@ -56,31 +48,19 @@ async function renew(): Promise<void> {
   const refreshToken = loadSession()?.refreshToken;
   if (!refreshToken) return;
   try {
-    const { oidc } = await createClient(undefined)
-      .service(AccessService)
-      .whoAmI({});
+    const { oidc } = await createClient(undefined).service(AccessService).whoAmI({});
     const tokens = oidc && (await refreshSession(oidc, refreshToken));
     const session = loadSession();
     if (tokens && session) saveSession({ ...session, ...tokens }); // unless the user has signed out meanwhile
   } catch (cause) {
     // The SDK retries any other error.
-    if (isRefusal(cause))
-      throw new MalachiError(
-        Code.Unauthenticated,
-        "the issuer has ended the session",
-      );
-    throw new RenewalPostponed(
-      `Your sign-in could not be renewed: ${(cause as Error).message}`,
-      { cause },
-    );
+    if (isRefusal(cause)) throw new MalachiError(Code.Unauthenticated, "the issuer has ended the session");
+    throw new RenewalPostponed(`Your sign-in could not be renewed: ${(cause as Error).message}`, { cause });
   }
 }
 
 /** Calls a route of the broker that is not an RPC. It renews a rejected sign-in once. */
-export async function fetchSignedIn(
-  path: string,
-  init: RequestInit,
-): Promise<Response> {
+export async function fetchSignedIn(path: string, init: RequestInit): Promise<Response> {
   const send = (): Promise<Response> => {
     const [headers, session] = [new Headers(init.headers), loadSession()];
     if (session) headers.set("Authorization", `Bearer ${session.token}`);

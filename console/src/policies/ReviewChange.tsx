@@ -1,9 +1,4 @@
-import type {
-  Policy,
-  PolicyEffect,
-  PreviewPolicyResponse,
-  Reductions,
-} from "@malachilog/client/v1/admin_pb";
+import type { Policy, PolicyEffect, PreviewPolicyResponse, Reductions } from "@malachilog/client/v1/admin_pb";
 import { useQuery, type UseQueryResult } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { admin, slow } from "../api/client";
@@ -14,36 +9,19 @@ import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { parseChange } from "./settings";
 
-const effects = {
-  deleted: "Deleted",
-  uploaded: "Uploaded",
-  evicted: "Evicted",
-};
+const effects = { deleted: "Deleted", uploaded: "Uploaded", evicted: "Evicted" };
 type Effect = keyof typeof effects;
 const kinds = Object.keys(effects) as Effect[];
 
-function sum(
-  topics: PolicyEffect[],
-  kind: Effect,
-  unit: "bytes" | "segments",
-): bigint {
-  return topics.reduce(
-    (total, topic) => total + (topic[kind]?.[unit] ?? 0n),
-    0n,
-  );
+function sum(topics: PolicyEffect[], kind: Effect, unit: "bytes" | "segments"): bigint {
+  return topics.reduce((total, topic) => total + (topic[kind]?.[unit] ?? 0n), 0n);
 }
 
-function usePreview(
-  name: string,
-  edits: Record<string, string>,
-): UseQueryResult<PreviewPolicyResponse> {
+function usePreview(name: string, edits: Record<string, string>): UseQueryResult<PreviewPolicyResponse> {
   return useQuery({
     queryKey: ["preview", name, edits],
     queryFn: ({ signal }) =>
-      admin.previewPolicy(
-        { name, ...parseChange(edits), confirmDeletion: true },
-        { signal, ...slow },
-      ),
+      admin.previewPolicy({ name, ...parseChange(edits), confirmDeletion: true }, { signal, ...slow }),
     refetchInterval: false,
     gcTime: 0,
   });
@@ -68,36 +46,18 @@ export function ReviewChange({
       confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        const confirmation = {
-          confirmDeletion,
-          previewed: preview.data?.digest ?? "",
-        };
-        await admin.updatePolicy(
-          {
-            name,
-            expectVersion: version,
-            ...parseChange(edits),
-            ...confirmation,
-          },
-          slow,
-        );
+        const confirmation = { confirmDeletion, previewed: preview.data?.digest ?? "" };
+        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits), ...confirmation }, slow);
         onApplied();
       }}
     >
-      <Facts
-        rows={Object.entries(edits).map(([setting, text]) => [
-          setting,
-          visible(text.trim()) || "inherit",
-        ])}
-      />
+      <Facts rows={Object.entries(edits).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
       <Effects preview={preview} />
     </ActionForm>
   );
 }
 
-export function deletesRecords(
-  preview: PreviewPolicyResponse | undefined,
-): boolean {
+export function deletesRecords(preview: PreviewPolicyResponse | undefined): boolean {
   return Boolean(preview?.reductions?.count);
 }
 
@@ -109,27 +69,19 @@ export function Warnings({ texts }: { texts: string[] }): ReactNode {
   ));
 }
 
-function KeepLess({
-  reductions: { count, topics },
-}: {
-  reductions: Reductions;
-}): ReactNode {
+function KeepLess({ reductions: { count, topics } }: { reductions: Reductions }): ReactNode {
   return (
     <>
       <p>
         {plural(count, "topic")} will keep fewer records
-        {count > topics.length && `, including these ${topics.length}`}. Deleted
-        records cannot be read again.
+        {count > topics.length && `, including these ${topics.length}`}. Deleted records cannot be read again.
       </p>
       <Table
         name="reductions"
         rows={topics}
         rowId={(t) => t.topic}
         columns={[
-          {
-            header: "Topic",
-            cell: (t) => t.topic + (t.deletionProtection ? " (protected)" : ""),
-          },
+          { header: "Topic", cell: (t) => t.topic + (t.deletionProtection ? " (protected)" : "") },
           { header: "Keeps now", cell: (t) => t.before },
           { header: "After the change", cell: (t) => t.after },
         ]}
@@ -144,22 +96,14 @@ function describeEstimate({ compaction: c }: PolicyEffect): string {
   return `${formatCount(c.supersededRecords)} of ${plural(c.sampledRecords, c.complete ? "record" : "sampled record")}`;
 }
 
-export function Effects({
-  preview,
-}: {
-  preview: UseQueryResult<PreviewPolicyResponse>;
-}): ReactNode {
+export function Effects({ preview }: { preview: UseQueryResult<PreviewPolicyResponse> }): ReactNode {
   return (
     <Loaded query={preview}>
       {({ topics, reductions, risks, warnings }) => (
         <>
           <Stats>
             {kinds.map((kind) => (
-              <Stat
-                key={kind}
-                label={effects[kind]}
-                note={plural(sum(topics, kind, "segments"), "segment")}
-              >
+              <Stat key={kind} label={effects[kind]} note={plural(sum(topics, kind, "segments"), "segment")}>
                 {formatBytes(sum(topics, kind, "bytes"))}
               </Stat>
             ))}
@@ -177,23 +121,12 @@ export function Effects({
                 cell: (t: PolicyEffect) => formatBytes(sum([t], kind, "bytes")),
               })),
               ...(topics.some((t) => t.compaction)
-                ? [
-                    {
-                      header: "Deleted by compaction (estimate)",
-                      cell: describeEstimate,
-                    },
-                  ]
+                ? [{ header: "Deleted by compaction (estimate)", cell: describeEstimate }]
                 : []),
             ]}
           />
-          {reductions && reductions.count > 0 && (
-            <KeepLess reductions={reductions} />
-          )}
-          <Warnings
-            texts={[
-              ...new Set([...risks.map((risk) => risk.text), ...warnings]),
-            ]}
-          />
+          {reductions && reductions.count > 0 && <KeepLess reductions={reductions} />}
+          <Warnings texts={[...new Set([...risks.map((risk) => risk.text), ...warnings])]} />
         </>
       )}
     </Loaded>

@@ -22,17 +22,12 @@ async function produce(
   records: ProducerRecord[],
   warning?: string,
 ): Promise<ReactNode> {
-  const warnings = [warning, await submitter.store(topic, records)].filter(
-    Boolean,
-  );
+  const warnings = [warning, await submitter.store(topic, records)].filter(Boolean);
   dispatchEvent(new Event(producedEvent));
   return (
     <>
       <Notice tone="good">
-        {records.length === 1
-          ? "The record was"
-          : `${records.length} records were`}{" "}
-        stored in {topic}.
+        {records.length === 1 ? "The record was" : `${records.length} records were`} stored in {topic}.
       </Notice>
       {warnings.map((text) => (
         <Notice key={text} tone="warn">
@@ -43,11 +38,7 @@ async function produce(
   );
 }
 
-export function ProduceAgain(props: {
-  topic: string;
-  isMirror: boolean;
-  record: StoredRecord;
-}): ReactNode {
+export function ProduceAgain(props: { topic: string; isMirror: boolean; record: StoredRecord }): ReactNode {
   const { topic, isMirror, record } = props;
   const { key, value, headers, tombstone, partition } = record;
   const [target, setTarget] = useState(isMirror ? "" : topic);
@@ -60,30 +51,19 @@ export function ProduceAgain(props: {
       action={(field) => {
         const named = partition === undefined ? "" : field("partition").trim();
         const toPartition = named === "" ? undefined : Number(named);
-        return produce(submitter, field("topic").trim(), [
-          { key, value, headers, tombstone, toPartition },
-        ]);
+        return produce(submitter, field("topic").trim(), [{ key, value, headers, tombstone, toPartition }]);
       }}
     >
-      <p>
-        This appends a record with exactly the same key, value and headers, and
-        a new time and ID.
-      </p>
+      <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
       {tombstone && key && (
-        <Notice tone="warn">
-          It is a tombstone, so it marks the key as deleted in that topic.
-        </Notice>
+        <Notice tone="warn">It is a tombstone, so it marks the key as deleted in that topic.</Notice>
       )}
       <TextField
         label="Topic"
         name="topic"
         value={target}
         onChange={(e) => setTarget(e.target.value)}
-        hint={
-          isMirror
-            ? `${topic} is a read-only mirror, so name another topic.`
-            : undefined
-        }
+        hint={isMirror ? `${topic} is a read-only mirror, so name another topic.` : undefined}
         required
         autoFocus
       />
@@ -114,60 +94,31 @@ async function buildRecords(
     field("value"),
     field("valueSubject"),
   ];
-  const headers = parsePairs(field("headers")).map(([key, value]) => ({
-    key,
-    value,
-  }));
-  const toPartition =
-    field("partition") === "" ? undefined : Number(field("partition"));
+  const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
+  const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
   const record = { value, headers, tombstone, toPartition };
   if (tombstone && canRead) {
     const forms = await resolveTombstones(topic, keySubject, key, warn);
-    return forms.map((form) => ({
-      ...record,
-      key: form.key,
-      headers: [...headers, ...form.headers],
-    }));
+    return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
   }
   return [
     {
       ...record,
-      key:
-        key && (tombstone || keySubject)
-          ? await encodeKey(keySubject, key)
-          : key || undefined,
-      value: valueSubject
-        ? (
-            await encodeJson(
-              "value",
-              valueSubject,
-              value,
-              field("message").trim(),
-            )
-          ).data
-        : value,
+      key: key && (tombstone || keySubject) ? await encodeKey(keySubject, key) : key || undefined,
+      value: valueSubject ? (await encodeJson("value", valueSubject, value, field("message").trim())).data : value,
     },
   ];
 }
 
-export function Produce({
-  topic: { name, kafkaPartitions },
-}: {
-  topic: Topic;
-}): ReactNode {
+export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
   const canRead = useCaller({ topic: name }).can("READ_RECORDS");
   const [tombstone, setTombstone] = useState(false);
   const [submitter] = useState(() => new Submitter());
-  const [keySchema, valueSchema] = [
-    useLatestSchema(`${name}-key`),
-    useLatestSchema(`${name}-value`),
-  ];
+  const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
   const [chosen, setChosen] = useState<boolean>();
   const encodes = chosen ?? Boolean(keySchema.data ?? valueSchema.data);
   const isPending = keySchema.isPending || valueSchema.isPending;
-  const valueHint = encodes
-    ? "JSON, if it has a subject"
-    : "Stored exactly as typed, in UTF-8";
+  const valueHint = encodes ? "JSON, if it has a subject" : "Stored exactly as typed, in UTF-8";
   return (
     <ActionForm
       submit="Produce"
@@ -175,13 +126,7 @@ export function Produce({
       disabled={isPending}
       action={async (field) => {
         let warning: string | undefined;
-        const records = await buildRecords(
-          name,
-          field,
-          tombstone,
-          canRead,
-          (text) => (warning = text),
-        );
+        const records = await buildRecords(name, field, tombstone, canRead, (text) => (warning = text));
         return produce(submitter, name, records, warning);
       }}
     >
@@ -189,30 +134,13 @@ export function Produce({
         label="Key"
         name="key"
         required={tombstone}
-        hint={
-          tombstone
-            ? exactKeyHint
-            : "Optional. Records with the same key keep their order."
-        }
+        hint={tombstone ? exactKeyHint : "Optional. Records with the same key keep their order."}
       />
-      <Field
-        label="Value"
-        hint={tombstone ? "A tombstone has no value." : valueHint}
-      >
-        {(control) => (
-          <textarea
-            name="value"
-            rows={7}
-            spellCheck={false}
-            disabled={tombstone}
-            {...control}
-          />
-        )}
+      <Field label="Value" hint={tombstone ? "A tombstone has no value." : valueHint}>
+        {(control) => <textarea name="value" rows={7} spellCheck={false} disabled={tombstone} {...control} />}
       </Field>
       <Field label="Headers" hint="One NAME=VALUE per line">
-        {(control) => (
-          <textarea name="headers" rows={2} spellCheck={false} {...control} />
-        )}
+        {(control) => <textarea name="headers" rows={2} spellCheck={false} {...control} />}
       </Field>
       {kafkaPartitions > 0 && (
         <TextField
@@ -221,44 +149,21 @@ export function Produce({
           type="number"
           min={0}
           max={kafkaPartitions - 1}
-          hint={
-            tombstone
-              ? "By default, each one that holds the key"
-              : "By default, the topic's partitioner chooses."
-          }
+          hint={tombstone ? "By default, each one that holds the key" : "By default, the topic's partitioner chooses."}
         />
       )}
       {tombstone && encodes && !canRead && (
-        <Notice tone="warn">
-          Without the grant to read, only one encoding of the key is deleted.
-        </Notice>
+        <Notice tone="warn">Without the grant to read, only one encoding of the key is deleted.</Notice>
       )}
       <UncheckedSchema error={keySchema.error ?? valueSchema.error} />
-      <Checkbox
-        label="Encode JSON with a schema"
-        checked={encodes}
-        onChange={(e) => setChosen(e.target.checked)}
-      />
+      <Checkbox label="Encode JSON with a schema" checked={encodes} onChange={(e) => setChosen(e.target.checked)} />
       {encodes && !isPending && (
         <div className="columns">
-          <SubjectField
-            part="Key"
-            initial={keySchema.data ? `${name}-key` : ""}
-          />
-          {!tombstone && (
-            <SubjectField
-              part="Value"
-              initial={valueSchema.data ? `${name}-value` : ""}
-            />
+          <SubjectField part="Key" initial={keySchema.data ? `${name}-key` : ""} />
+          {!tombstone && <SubjectField part="Value" initial={valueSchema.data ? `${name}-value` : ""} />}
+          {!tombstone && (valueSchema.data?.type ?? "PROTOBUF") === "PROTOBUF" && (
+            <TextField label="Protobuf message" name="message" hint="The value's full name; by default, the first" />
           )}
-          {!tombstone &&
-            (valueSchema.data?.type ?? "PROTOBUF") === "PROTOBUF" && (
-              <TextField
-                label="Protobuf message"
-                name="message"
-                hint="The value's full name; by default, the first"
-              />
-            )}
         </div>
       )}
       <Checkbox

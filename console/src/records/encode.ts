@@ -1,9 +1,6 @@
 // Turns typed JSON into the bytes of a subject's schema. The JSON stays text, so no digit is lost.
 import { Code, MalachiError, Reason } from "@malachilog/client";
-import type {
-  EncodeJsonResponse,
-  GetSchemaResponse,
-} from "@malachilog/client/v1/schema_pb";
+import type { EncodeJsonResponse, GetSchemaResponse } from "@malachilog/client/v1/schema_pb";
 import { useQuery, type UseQueryResult } from "@tanstack/react-query";
 import { schemas } from "../api/client";
 import { hasCode } from "../api/queries";
@@ -14,18 +11,14 @@ import { isJson } from "./payload";
 const lookupMs = 3000;
 
 /** The data is null if the subject does not exist. It is read once, so an open form does not change. */
-export function useLatestSchema(
-  subject: string,
-): UseQueryResult<GetSchemaResponse | null> {
+export function useLatestSchema(subject: string): UseQueryResult<GetSchemaResponse | null> {
   return useQuery({
     queryKey: ["latest schema", subject],
     queryFn: ({ signal }) =>
-      schemas
-        .getSchema({ schema: { subject } }, { signal, timeoutMs: lookupMs })
-        .catch((error: unknown) => {
-          if (hasCode(error, Code.NotFound)) return null;
-          throw error;
-        }),
+      schemas.getSchema({ schema: { subject } }, { signal, timeoutMs: lookupMs }).catch((error: unknown) => {
+        if (hasCode(error, Code.NotFound)) return null;
+        throw error;
+      }),
     staleTime: "static",
     refetchInterval: false,
     gcTime: 0,
@@ -44,36 +37,22 @@ export async function encodeJson(
   } catch (error) {
     if (!(error instanceof MalachiError)) throw error;
     const { code, reason, cause } = error;
-    throw new MalachiError(code, `${part}: ${error.message}`, {
-      reason,
-      cause,
-    });
+    throw new MalachiError(code, `${part}: ${error.message}`, { reason, cause });
   }
 }
 
 /** Like encodeJson, but a string needs no quotes. */
-async function encodeKeyText(
-  subject: string,
-  text: string,
-): Promise<EncodeJsonResponse> {
+async function encodeKeyText(subject: string, text: string): Promise<EncodeJsonResponse> {
   try {
     return await encodeJson("key", subject, text);
   } catch (error) {
-    const isRefused =
-      error instanceof MalachiError && error.reason === Reason.INVALID_RECORD;
+    const isRefused = error instanceof MalachiError && error.reason === Reason.INVALID_RECORD;
     if (!isRefused || (text.startsWith('"') && isJson(text))) throw error;
-    return encodeJson("key", subject, JSON.stringify(text)).catch(() =>
-      Promise.reject(error),
-    );
+    return encodeJson("key", subject, JSON.stringify(text)).catch(() => Promise.reject(error));
   }
 }
 
 /** Returns the bytes of a whole key, which is in hex, JSON for a subject, or else plain text. */
-export async function encodeKey(
-  subject: string,
-  text: string,
-): Promise<Uint8Array> {
-  return !subject || isHexKey(text)
-    ? parseExactKey(text)
-    : (await encodeKeyText(subject, text)).data;
+export async function encodeKey(subject: string, text: string): Promise<Uint8Array> {
+  return !subject || isHexKey(text) ? parseExactKey(text) : (await encodeKeyText(subject, text)).data;
 }

@@ -1,14 +1,7 @@
 // Stores the records of a form once, however often the form is submitted.
 import { create, toJsonString } from "@bufbuild/protobuf";
-import {
-  MalachiError,
-  ProduceService,
-  type ProducerRecord,
-} from "@malachilog/client";
-import {
-  type ProduceRequest,
-  ProduceRequestSchema,
-} from "@malachilog/client/v1/produce_pb";
+import { MalachiError, ProduceService, type ProducerRecord } from "@malachilog/client";
+import { type ProduceRequest, ProduceRequestSchema } from "@malachilog/client/v1/produce_pb";
 import { client } from "../api/client";
 import { sleep } from "./read";
 
@@ -29,18 +22,13 @@ export class Submitter {
   async store(topic: string, records: ProducerRecord[]): Promise<string> {
     const request = toRequest(topic, records);
     const content = toJsonString(ProduceRequestSchema, request);
-    const submission = this.#submissions.get(content) ?? {
-      producer: newProducerId(),
-      mayBeStored: false,
-    };
+    const submission = this.#submissions.get(content) ?? { producer: newProducerId(), mayBeStored: false };
     this.#submissions.set(content, submission);
     const stamped = { ...request, producer: submission.producer, sequence: 1n };
     const deadline = performance.now() + patienceMs;
     for (;;) {
       try {
-        const { results } = await client
-          .service(ProduceService)
-          .produce(stamped, { timeoutMs: patienceMs });
+        const { results } = await client.service(ProduceService).produce(stamped, { timeoutMs: patienceMs });
         return results[0]?.warning ?? "";
       } catch (error) {
         if (!(error instanceof MalachiError)) throw error;
@@ -50,8 +38,7 @@ export class Submitter {
           continue;
         }
         if (!submission.mayBeStored) throw error;
-        const advice =
-          "The record may have been stored. Submit this form again unchanged: that stores no duplicate.";
+        const advice = "The record may have been stored. Submit this form again unchanged: that stores no duplicate.";
         throw new Error(`${error.message}. ${advice}`, { cause: error });
       }
     }
@@ -65,26 +52,15 @@ function newProducerId(): string {
 
 function toRequest(topic: string, records: ProducerRecord[]): ProduceRequest {
   const toPayload = (data: Uint8Array | string) =>
-    ({
-      form: {
-        case: "data",
-        value: typeof data === "string" ? new TextEncoder().encode(data) : data,
-      },
-    }) as const;
+    ({ form: { case: "data", value: typeof data === "string" ? new TextEncoder().encode(data) : data } }) as const;
   return create(ProduceRequestSchema, {
     topic,
-    records: records.map(
-      ({ key, value, headers = [], tombstone, toPartition }) => ({
-        key: key === undefined ? undefined : toPayload(key),
-        value: tombstone ? undefined : toPayload(value),
-        headers: headers.map((h) => ({
-          key: h.key,
-          value: toPayload(h.value),
-          null: h.null ?? false,
-        })),
-        tombstone: tombstone ?? false,
-        toPartition,
-      }),
-    ),
+    records: records.map(({ key, value, headers = [], tombstone, toPartition }) => ({
+      key: key === undefined ? undefined : toPayload(key),
+      value: tombstone ? undefined : toPayload(value),
+      headers: headers.map((h) => ({ key: h.key, value: toPayload(h.value), null: h.null ?? false })),
+      tombstone: tombstone ?? false,
+      toPartition,
+    })),
   });
 }

@@ -1,7 +1,4 @@
-import type {
-  DescribeTopicResponse,
-  Topic,
-} from "@malachilog/client/v1/admin_pb";
+import type { DescribeTopicResponse, Topic } from "@malachilog/client/v1/admin_pb";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
@@ -18,48 +15,34 @@ export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
   if (topic.heldUntilConfirmed) {
     return (
       <Notice tone="warn">
-        This compacted topic inherits a retention that was shortened without
-        confirmation, so deletion is held. To lose nothing, change the setting
-        back. To confirm it, apply the current policy again in the topic's
-        settings.
+        This compacted topic inherits a retention that was shortened without confirmation, so deletion is held. To lose
+        nothing, change the setting back. To confirm it, apply the current policy again in the topic's settings.
       </Notice>
     );
   }
   return (
     topic.holdEndTime && (
       <Notice tone="warn">
-        After an unconfirmed change, deletion is held until{" "}
-        {formatTime(topic.holdEndTime)}. To lose nothing, change the setting
-        back before then.
+        After an unconfirmed change, deletion is held until {formatTime(topic.holdEndTime)}. To lose nothing, change the
+        setting back before then.
       </Notice>
     )
   );
 }
 
-export function canErase(
-  caller: ReturnType<typeof useCaller>,
-  topic: Topic,
-): boolean {
+export function canErase(caller: ReturnType<typeof useCaller>, topic: Topic): boolean {
   return caller.can("MANAGE_TOPIC") && !topic.deletionProtection;
 }
 
 export function EraseKeyButton({ topic }: { topic: Topic }): ReactNode {
   return (
-    <DialogButton
-      label="Erase key"
-      title={`Erase a key in ${topic.name}`}
-      kind="danger"
-    >
+    <DialogButton label="Erase key" title={`Erase a key in ${topic.name}`} kind="danger">
       <EraseKey topic={topic} />
     </DialogButton>
   );
 }
 
-export function Settings({
-  described,
-}: {
-  described: DescribeTopicResponse;
-}): ReactNode {
+export function Settings({ described }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller({ topic: described.topic?.name });
   const { topic } = described;
   if (!topic) return null;
@@ -85,9 +68,7 @@ export function Settings({
       {caller.can("DELETE_TOPIC") && !topic.deletionProtection && (
         <Card>
           <div className="card-head">
-            <span>
-              Delete this topic, with its records and consumer groups.
-            </span>
+            <span>Delete this topic, with its records and consumer groups.</span>
             {deletion}
           </div>
         </Card>
@@ -112,24 +93,15 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
   );
   const conversion = (
     <>
-      None. For Kafka consumers, run{" "}
-      <code>{`malachi topic update ${topic.name} --kafka-partitions 1`}</code>
+      None. For Kafka consumers, run <code>{`malachi topic update ${topic.name} --kafka-partitions 1`}</code>
     </>
   );
-  const changeable = (
-    title: string,
-    value: ReactNode,
-    form: ReactNode,
-  ): [string, ReactNode] => [
+  const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [
     title,
     <div className="row actions">
       <div>{value}</div>
       {caller.can("MANAGE_TOPIC") && (
-        <DialogButton
-          label="Change"
-          title={`${title} of ${topic.name}`}
-          kind="link"
-        >
+        <DialogButton label="Change" title={`${title} of ${topic.name}`} kind="link">
           {form}
         </DialogButton>
       )}
@@ -141,28 +113,11 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
         rows={[
           changeable("Policy", policy, <BindTopic topic={topic} />),
           ["Keeps", topic.keeps || undefined],
-          changeable(
-            "Labels",
-            labels.length ? labels : "None",
-            <LabelTopic topic={topic} />,
-          ),
-          changeable(
-            "Deletion protection",
-            topic.deletionProtection ? "On" : "Off",
-            <ProtectTopic topic={topic} />,
-          ),
-          changeable(
-            "Schema validation",
-            <Validation topic={topic} />,
-            <ValidateTopic topic={topic} />,
-          ),
+          changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
+          changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
+          changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
           ["Kafka partitions", topic.kafkaPartitions || conversion],
-          [
-            "Partitioner",
-            topic.partitionerProvisional
-              ? "not chosen yet"
-              : topic.partitioner || undefined,
-          ],
+          ["Partitioner", topic.partitionerProvisional ? "not chosen yet" : topic.partitioner || undefined],
         ]}
       />
     </Card>

@@ -1,14 +1,6 @@
 import { useIsMutating, useMutation } from "@tanstack/react-query";
 import { X } from "lucide-react";
-import {
-  createContext,
-  type ReactNode,
-  use,
-  useEffect,
-  useId,
-  useRef,
-  useState,
-} from "react";
+import { createContext, type ReactNode, use, useEffect, useId, useRef, useState } from "react";
 import { queryClient } from "../api/queries";
 import { TextField } from "./elements";
 import { Failure } from "./Loaded";
@@ -19,21 +11,14 @@ const DialogContext = createContext({ id: "", close: (): void => undefined });
  * A modal dialog. The browser traps the focus, closes it on Escape, and restores the focus. It stays
  * open while its change is in progress: closing would cancel nothing, and lose the result.
  */
-export function Dialog(props: {
-  title: string;
-  wide?: boolean;
-  onClose: () => void;
-  children: ReactNode;
-}): ReactNode {
+export function Dialog(props: { title: string; wide?: boolean; onClose: () => void; children: ReactNode }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null);
   const titleId = useId();
   const isBusy = useIsMutating({ mutationKey: [titleId] }) > 0;
   useEffect(() => {
     if (!dialog.current || dialog.current.open) return;
     dialog.current.showModal();
-    dialog.current
-      .querySelector<HTMLElement>("input, select, textarea")
-      ?.focus();
+    dialog.current.querySelector<HTMLElement>("input, select, textarea")?.focus();
   }, []);
   const close = (): void => {
     dialog.current?.close();
@@ -49,18 +34,11 @@ export function Dialog(props: {
     >
       <div className="card-head">
         <h2 id={titleId}>{props.title}</h2>
-        <button
-          className="icon"
-          aria-label="Close"
-          disabled={isBusy}
-          onClick={close}
-        >
+        <button className="icon" aria-label="Close" disabled={isBusy} onClick={close}>
           <X />
         </button>
       </div>
-      <DialogContext value={{ id: titleId, close }}>
-        {props.children}
-      </DialogContext>
+      <DialogContext value={{ id: titleId, close }}>{props.children}</DialogContext>
     </dialog>
   );
 }
@@ -76,18 +54,11 @@ export function DialogButton(props: {
   const [open, setOpen] = useState(false);
   return (
     <>
-      <button
-        type="button"
-        className={props.kind}
-        onClick={() => setOpen(true)}
-      >
+      <button type="button" className={props.kind} onClick={() => setOpen(true)}>
         {props.icon} {props.label}
       </button>
       {open && (
-        <Dialog
-          title={props.title ?? props.label}
-          onClose={() => setOpen(false)}
-        >
+        <Dialog title={props.title ?? props.label} onClose={() => setOpen(false)}>
           {props.children}
         </Dialog>
       )}
@@ -114,8 +85,7 @@ export function ActionForm(props: {
   const change = useMutation({
     mutationKey: [id],
     mutationFn: async (data: FormData) =>
-      (await props.action((name) => (data.get(name) as string | null) ?? "")) ??
-      null,
+      (await props.action((name) => (data.get(name) as string | null) ?? "")) ?? null,
     onSuccess: (result) => {
       if (!result) close();
     },
@@ -133,10 +103,7 @@ export function ActionForm(props: {
       </div>
     );
   }
-  const blocked =
-    props.disabled ||
-    change.isPending ||
-    (props.confirm !== undefined && typed.trim() !== props.confirm);
+  const blocked = props.disabled || change.isPending || (props.confirm !== undefined && typed.trim() !== props.confirm);
   return (
     <form
       className="form"
@@ -160,10 +127,7 @@ export function ActionForm(props: {
         <button type="button" disabled={change.isPending} onClick={close}>
           Cancel
         </button>
-        <button
-          className={props.confirm === undefined ? "primary" : "danger solid"}
-          disabled={blocked}
-        >
+        <button className={props.confirm === undefined ? "primary" : "danger solid"} disabled={blocked}>
           {change.isPending ? "Working…" : props.submit}
         </button>
       </div>
