@@ -219,7 +219,7 @@ test("an erasure warns of a version that the key does not fit", async ({ ui, clu
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
-  await expect(ui.dialog).toContainText("Erasure 1 has started"); // version 2, and no plain key
+  await expect(ui.dialog).toContainText("Erasure 2 has started"); // version 2, and the plain key
   await expect(ui.dialog).toContainText("does not fit schema");
 });
 
@@ -244,7 +244,7 @@ test("an erasure keeps the schema's header, and does not move on to another type
   await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":2}');
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   expect((await (await erased).body()).includes(Buffer.from(encodeAvro(sale)))).toBe(true);
-  await expect(ui.dialog).toContainText("Erasure 1 has started");
+  await expect(ui.dialog).toContainText("Erasure 2 has started"); // and the plain key
 });
 
 test("Avro's bytes are produced without a warning", async ({ ui, cluster }) => {
