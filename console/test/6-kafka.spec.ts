@@ -214,6 +214,7 @@ test("ACLs are listed, decide what the console offers, and are deleted", async (
   await expect(ui.fact("Kafka ACLs")).toContainText("READ on TOPIC prefix shop.");
   await expect(ui.fact("Kafka ACLs")).toContainText("DENY DELETE on TOPIC prefix shop.");
   await ui.button("Sign out").click();
+  await expect(page.getByLabel("API key")).toBeVisible(); // the page reloads after the broker has responded
 
   await ui.open("/access");
   await expect(ui.rows("acls")).toHaveText([
