@@ -23,7 +23,6 @@ type slot struct {
 	turn, dropped chan struct{}
 	group         *membership.Group // nil until it is loaded
 	owner         metadata.Owner    // of the last request that can make the record grow
-	misfits       misfits           // needs no turn
 }
 
 func (s *Service) now() storage.Time { return storage.Time(time.Since(s.started)) }

@@ -4,8 +4,8 @@
 //     run.go applies their timeouts.
 //   - members.go serves the members of the classic protocol, and consumers.go those of the consumer
 //     protocol (KIP-848).
-//   - subscriptions.go finds the topics that the coordinator may assign to a member,
-//     patterns.go matches their names, and room.go leaves out those that do not fit.
+//   - subscriptions.go finds the topics that the coordinator may assign to a member, and
+//     patterns.go matches their names.
 //   - offsets.go serves commits, and manage.go the calls of tools.
 //   - transactions.go serves the commits in transactions.
 //
@@ -97,15 +97,13 @@ type Service struct {
 	started   time.Time
 	slots     sync.Map // group name -> *slot
 	patterns  *patterns
-
-	refusalTime storage.Time // tests raise it
 }
 
 // New adds the group APIs to the server. It starts nothing.
 func New(cfg Config, deps Deps) *Service {
 	s := &Service{
 		self: cfg.Self, sessionMS: int32(cmp.Or(cfg.SessionTimeout, DefaultSessionTimeout).Milliseconds()), deps: deps,
-		started: time.Now(), refusalTime: refusalTime,
+		started: time.Now(),
 	}
 	s.patterns = newPatterns(s.listNames)
 	kafka.Register(deps.Server, kafka.API{Max: 6}, s.findCoordinator)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"math"
 	"net"
@@ -234,14 +235,18 @@ func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, 
 	if !r.isMember {
 		return s.apply(ctx, name, caller, func(g *membership.Group) error { return g.Heartbeat(caller, nil, s.now()) })
 	}
-	return r.apply(ctx, r.current.Selector, func(g *membership.Group, resolved consumer.Subscription) error {
+	err := r.apply(ctx, r.current.Selector, func(g *membership.Group, resolved consumer.Subscription) error {
 		return g.Heartbeat(caller, &resolved, s.now())
 	})
+	if errors.Is(err, classic.ErrFull) { // clients report this error only for a join
+		return classic.ErrRebalancing
+	}
+	return err
 }
 
 // awaitJoin resolves the member's subscription if the coordinator assigns the group's partitions.
 // The group refuses a malformed one.
-func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j classic.Join) (reply classic.Reply) {
+func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j classic.Join) classic.Reply {
 	err := s.authorize(ctx, c, name)
 	if err != nil {
 		return classic.Reply{Err: err}
@@ -267,12 +272,7 @@ func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j c
 	}
 	resolved := r.resolve(ctx, consumer.NewSelector(requested.Topics))
 	size += r.measureTopics(resolved)
-	reply.Err = r.fit(ctx, resolved, func(attempt consumer.Subscription) error {
-		reply = try(&attempt)
-		size = 0 // only one attempt is stored
-		return reply.Err
-	})
-	return reply
+	return try(&resolved)
 }
 
 func (s *Service) leave(

@@ -27,10 +27,10 @@ import (
 
 // ledger is what a coordinator has stored and charged for the group "g".
 type ledger struct {
-	record                    membership.Record
-	partitions                int // of the only topic, "t"
-	writes, refusals, charged int
-	isInDebt                  bool
+	record          membership.Record
+	partitions      int // of the only topic, "t"
+	writes, charged int
+	isInDebt        bool
 }
 
 // cramped is a control plane that has no room for more than 100 partitions, and a gate that permits
@@ -76,7 +76,6 @@ func (c *cramped) PutKafkaGroup(_ context.Context, put metadata.PutKafkaGroup) e
 		return err
 	}
 	if table.MapTopics()["t"].Partitions > 100 {
-		c.edit(func(l *ledger) { l.refusals++ })
 		return storage.ErrTooLarge
 	}
 	c.edit(func(l *ledger) { l.record, l.writes = membership.Record{Record: put.Record, Table: table}, l.writes+1 })
@@ -113,7 +112,7 @@ func startCramped(t *testing.T) *cramped {
 		Brokers: func() []placement.Broker { return []placement.Broker{{ID: 1}} },
 		Observe: func(string, string, time.Duration) {},
 	})
-	New(Config{Self: 1}, Deps{Server: server, ControlPlane: c, Logger: log}).refusalTime *= 1000
+	New(Config{Self: 1}, Deps{Server: server, ControlPlane: c, Logger: log})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -168,7 +167,7 @@ func (c *cramped) join(id string, want error, names ...string) *kmsg.ConsumerGro
 	return req
 }
 
-func (c *cramped) joinClassic(id string, want error) string {
+func (c *cramped) joinClassic(id string, want error) *kmsg.JoinGroupResponse {
 	c.t.Helper()
 	res := c.call(&kmsg.JoinGroupRequest{
 		Group: "g", MemberID: id, SessionTimeoutMillis: 10_000, ProtocolType: classic.ConsumerType,
@@ -180,7 +179,7 @@ func (c *cramped) joinClassic(id string, want error) string {
 	if !errors.Is(got, want) {
 		c.t.Fatalf("got %v, want %v", got, want)
 	}
-	return res.MemberID
+	return res
 }
 
 func TestEveryChangeOfAMemberIsChargedAndWaitsForADebt(t *testing.T) {
@@ -205,27 +204,29 @@ func TestEveryChangeOfAMemberIsChargedAndWaitsForADebt(t *testing.T) {
 			t.Errorf("%d writes count as %d bytes", after.writes-before.writes, after.charged-before.charged)
 		}
 	}
-	id := c.joinClassic("", nil)
+	id := c.joinClassic("", nil).MemberID
 	c.edit(func(l *ledger) { l.isInDebt = true })
 	c.joinClassic(id, kerr.CoordinatorLoadInProgress)
 }
 
-func TestMembersJoinAGroupWhoseTopicsHaveOutgrownIt(t *testing.T) {
-	for _, first := range []func(*cramped){
-		func(c *cramped) { c.join("new", nil, "t") },
-		func(c *cramped) { c.joinClassic("", nil) },
-	} {
-		c := startCramped(t)
-		member := c.join("m", nil, "t")
-		c.edit(func(l *ledger) { l.partitions = 200 })
-		first(c)
-		c.beat(member, nil)
-		if l := c.edit(nil); l.record.CountMembers() != 2 || l.record.Table.MapTopics()["t"].Partitions != 2 {
-			t.Errorf("the group has %d members, and %v", l.record.CountMembers(), l.record.Table.MapTopics())
-		}
-		if refusals := c.edit(nil).refusals; refusals != 1 {
-			t.Errorf("%d commands were refused", refusals)
-		}
-		c.join("other", kerr.GroupMaxSizeReached, "t", "u")
+func TestMembersFailIfTheirTopicsOutgrowTheGroup(t *testing.T) {
+	c := startCramped(t)
+	member, other := c.join("m", nil, "t"), c.join("other", nil, "u")
+	joined := c.joinClassic("", nil)
+	c.edit(func(l *ledger) { l.partitions = 200 })
+	c.beat(member, kerr.GroupMaxSizeReached)
+	c.join("new", kerr.GroupMaxSizeReached, "t")
+	c.beat(other, nil)
+
+	res := c.call(&kmsg.HeartbeatRequest{Group: "g", MemberID: joined.MemberID, Generation: joined.Generation})
+	if got := kerr.ErrorForCode(res.(*kmsg.HeartbeatResponse).ErrorCode); !errors.Is(got, kerr.RebalanceInProgress) {
+		t.Errorf("a classic member gets %v, want a request to join", got)
+	}
+	c.joinClassic(joined.MemberID, kerr.GroupMaxSizeReached)
+
+	c.edit(func(l *ledger) { l.partitions = 100 })
+	c.beat(member, nil)
+	if got := c.edit(nil).record.Table.MapTopics()["t"].Partitions; got != 100 {
+		t.Errorf("the group has %d partitions, want 100", got)
 	}
 }

@@ -49,14 +49,19 @@ func (s *Service) newResolver(c *kafka.Call, name string, caller classic.Caller)
 	return r
 }
 
-// apply runs a member's step with as much of its resolved subscription as fits.
+// apply runs a member's step with its resolved subscription. If the group has no room for all of
+// it, the step fails with classic.ErrFull: a topic that was left out would expire unread.
 func (r *resolver) apply(
 	ctx context.Context, selector consumer.Selector, step func(*membership.Group, consumer.Subscription) error,
 ) error {
-	return r.fit(ctx, r.resolve(ctx, selector), func(attempt consumer.Subscription) error {
-		return r.service.applyAs(ctx, r.group, r.caller, metadata.OwnerOf(r.call.Ticket.User()),
-			func(g *membership.Group) error { return step(g, attempt) })
-	})
+	resolved := r.resolve(ctx, selector)
+	return r.service.applyAs(ctx, r.group, r.caller, metadata.OwnerOf(r.call.Ticket.User()),
+		func(g *membership.Group) error { return step(g, resolved) })
+}
+
+// measureTopics returns about how many bytes it takes to store the topics of a subscription.
+func (r *resolver) measureTopics(s consumer.Subscription) int {
+	return min(r.table.MeasureTopics(s.Topics), classic.MaxBytes)
 }
 
 // checkPattern refuses a pattern that is new to the member, and invalid.

@@ -247,11 +247,6 @@ func (t *Table) HasMember(id, instance string) bool {
 	return r != 0
 }
 
-// HasSelector reports whether a member has the selector.
-func (t *Table) HasSelector(i Selector) bool {
-	return slices.ContainsFunc(t.subscriptions, func(s *subscription) bool { return s != nil && s.Equal(i) })
-}
-
 // FindSubscription returns the subscription of a member, or of the holder of its instance.
 func (t *Table) FindSubscription(id, instance string) (_ Subscription, found bool) {
 	r, _ := t.find(id, instance)
