@@ -1,11 +1,15 @@
 package scenarios
 
 import (
+	"crypto/sha256"
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"github.com/malachilog/malachi/e2e/sim/world"
@@ -58,5 +62,67 @@ func TestACLChangesOutlastPowerLosses(t *testing.T) {
 			k.Close()
 			setMode(v1.AccessMode_OPEN) // the fixture's own client has no key
 		}
+	})
+}
+
+func TestKafkaRevocationFailsUntilEveryBrokerConfirmsIt(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		f.addAdmin()
+		user, b := f.addUser().GetName(), f.Running()[0]
+		k := f.newKafka(kgo.SeedBrokers(b.Config.Kafka), kgo.RequestTimeoutOverhead(time.Minute),
+			kgo.SASL(plain.Auth{User: "operator", Pass: adminKey}.AsMechanism()))
+		require := func(want error, requests ...kmsg.Request) {
+			f.t.Helper()
+			for _, req := range requests {
+				res, err := k.SeedBrokers()[0].RetriableRequest(f.ctx, req)
+				f.must(err)
+				switch res := res.(type) {
+				case *kmsg.CreateACLsResponse:
+					err = kerr.ErrorForCode(res.Results[0].ErrorCode)
+				case *kmsg.DeleteACLsResponse:
+					err = kerr.ErrorForCode(res.Results[0].ErrorCode)
+				case *kmsg.AlterUserSCRAMCredentialsResponse:
+					err = kerr.ErrorForCode(res.Results[0].ErrorCode)
+				}
+				if !errors.Is(err, want) {
+					f.t.Errorf("%+v gives %v, want %v", req, err, want)
+				}
+			}
+		}
+		createACL := func(permission kmsg.ACLPermissionType) kmsg.Request {
+			return &kmsg.CreateACLsRequest{Creations: []kmsg.CreateACLsRequestCreation{{
+				ResourceType: kmsg.ACLResourceTypeTopic, ResourceName: topic, Principal: "User:" + user, Host: "*",
+				ResourcePatternType: kmsg.ACLResourcePatternTypeLiteral, Operation: kmsg.ACLOperationRead,
+				PermissionType: permission,
+			}}}
+		}
+		setPassword := func(name string) kmsg.Request {
+			return &kmsg.AlterUserSCRAMCredentialsRequest{Upsertions: []kmsg.AlterUserSCRAMCredentialsRequestUpsertion{{
+				Name: name, Mechanism: 1, Iterations: 4096, Salt: []byte("the salt of a test"),
+				SaltedPassword: make([]byte, sha256.Size),
+			}}}
+		}
+		revocations := []kmsg.Request{
+			createACL(kmsg.ACLPermissionTypeDeny),
+			&kmsg.DeleteACLsRequest{Filters: []kmsg.DeleteACLsRequestFilter{{
+				ResourceType: kmsg.ACLResourceTypeAny, ResourcePatternType: kmsg.ACLResourcePatternTypeAny,
+				Operation: kmsg.ACLOperationAny, PermissionType: kmsg.ACLPermissionTypeAllow,
+			}}},
+			setPassword(user),
+		}
+		deletePassword := &kmsg.AlterUserSCRAMCredentialsRequest{
+			Deletions: []kmsg.AlterUserSCRAMCredentialsRequestDeletion{{Name: user, Mechanism: 2}},
+		}
+
+		absent := f.Running()[1]
+		absent.Stop()
+		require(nil, createACL(kmsg.ACLPermissionTypeAllow), setPassword("new"))
+		for range 2 { // a retry finds nothing to change
+			require(kerr.RequestTimedOut, revocations...)
+			require(kerr.RequestTimedOut, deletePassword)
+		}
+		f.start(absent)
+		require(nil, revocations...)
+		require(kerr.ResourceNotFound, deletePassword)
 	})
 }

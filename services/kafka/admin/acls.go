@@ -200,6 +200,10 @@ func (s service) deleteACLs(
 	if err == nil {
 		err = s.changeACLs(ctx, c, nil, declared)
 	}
+	if err == nil && len(declared) == 0 {
+		// This can be the retry of an unconfirmed deletion. The listing has updated the cache.
+		err = checkConfirmed(s.Access.Confirm(ctx, s.ControlPlane.CachedState().Access.Version()))
+	}
 	for i, f := range req.Filters {
 		failure := err
 		if failure == nil {
@@ -248,9 +252,8 @@ func (s service) matchFilters(
 func (s service) changeACLs(ctx context.Context, c *kafka.Call, create, remove []access.ACL) error {
 	changed, err := kafka.CallNative(ctx, c, api.AccessServiceChangeAclsProcedure, s.Access.ChangeAcls,
 		gate.NewACLChange(create, remove))
-	if brokers := changed.GetUnconfirmedBrokers(); len(brokers) > 0 {
-		c.Warn(ctx, "some brokers did not confirm changed ACLs, and may honor the old ones until they reconnect",
-			"brokers", brokers)
+	if err != nil {
+		return err
 	}
-	return err
+	return checkConfirmed(changed.GetUnconfirmedBrokers())
 }

@@ -54,7 +54,7 @@ type Deps struct {
 	Server       *kafka.Server
 	ControlPlane ControlPlane
 	Native       api.AdminServiceHandler
-	Access       api.AccessServiceHandler
+	Access       Access
 	// MeasureRanges returns the retained bytes of each range of the topics.
 	MeasureRanges func(context.Context, []*metadata.Topic) map[storage.RangeID]uint64
 }

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -19,10 +20,10 @@ import (
 
 // passwords serves the SCRAM calls through the native AccessService, which admits only admins, in
 // every access mode. Anyone else could take over a user by setting its password.
-type passwords struct{ native api.AccessServiceHandler }
+type passwords struct{ native Access }
 
 // RegisterPasswords adds the calls that manage passwords to a server that is not running yet.
-func RegisterPasswords(server *kafka.Server, native api.AccessServiceHandler) {
+func RegisterPasswords(server *kafka.Server, native Access) {
 	p := passwords{native}
 	kafka.Register(server, kafka.API{}, p.describe)
 	kafka.Register(server, kafka.API{}, p.alter)
@@ -186,7 +187,8 @@ func (p passwords) alter(
 }
 
 // apply changes a user with compare-and-set, so that it cannot bring back a revoked key or grant. A
-// new user gets no grants.
+// new user gets no grants. A change that finds nothing to do can be the retry of an unconfirmed
+// one, so it also waits for the brokers.
 func (p passwords) apply(ctx context.Context, c *kafka.Call, change *passwordChange) error {
 	var (
 		conflict error
@@ -203,7 +205,7 @@ func (p passwords) apply(ctx context.Context, c *kafka.Call, change *passwordCha
 		held := gate.ParsePasswords(user.GetPasswords())
 		for _, m := range change.deleted {
 			if conflict == nil && !slices.ContainsFunc(held, func(h access.Password) bool { return h.Mechanism == m }) {
-				return kafka.Fail(kerr.ResourceNotFound, "the user has no %s password", m)
+				return cmp.Or(p.confirm(ctx, user), kafka.Fail(kerr.ResourceNotFound, "the user has no %s password", m))
 			}
 		}
 		held = slices.DeleteFunc(held, func(h access.Password) bool {
@@ -215,13 +217,23 @@ func (p passwords) apply(ctx context.Context, c *kafka.Call, change *passwordCha
 		}
 		stored, err := kafka.CallNative(ctx, c, api.AccessServicePutUserProcedure, p.native.PutUser,
 			&v1.PutUserRequest{User: user, ExpectVersion: &version})
-		if brokers := stored.GetUnconfirmedBrokers(); len(brokers) > 0 {
-			c.Warn(ctx, "some brokers did not confirm a changed password, and may accept the old one until they "+
-				"reconnect", "user", change.name, "brokers", brokers)
+		if err == nil && stored.GetUser().GetVersion() == version {
+			return p.confirm(ctx, user)
+		}
+		if err == nil {
+			return checkConfirmed(stored.GetUnconfirmedBrokers())
 		}
 		if r := reasonOf(err); r != v1.Reason_CONFLICT && r != v1.Reason_USER_EXISTS && r != v1.Reason_USER_NOT_FOUND {
 			return err
 		}
 		conflict = err
 	}
+}
+
+// confirm waits until all brokers have the last change of a user, if it exists.
+func (p passwords) confirm(ctx context.Context, user *v1.User) error {
+	if user.GetVersion() == 0 {
+		return nil
+	}
+	return checkConfirmed(p.native.Confirm(ctx, user.GetVersion()))
 }
