@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/group/classic"
@@ -124,8 +125,9 @@ func adviseIdle(t *metadata.Topic, g *group.Group) string {
 	case len(t.Owners()) >= members:
 		return cause + ": the others start when the group has finished the records from before the topic got more ranges"
 	case t.Partitions.Count > 0:
-		return fmt.Sprintf("%s: add partitions with `malachi topic update %s --kafka-partitions %d`, %s",
-			cause, t.Name, members, otherwise)
+		return fmt.Sprintf("%s: if a consumer may read a key's later records first, add partitions with "+
+			"`malachi topic update %s --kafka-partitions %d --accept %s`, %s",
+			cause, t.Name, members, consent.MovedKeys, otherwise)
 	}
 	ranges := 1 << bits.Len(uint(members-1)) // a power of two
 	const automatic = "With the policy setting split_for_consumers, ranges also split when the group falls behind"

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
 )
@@ -100,4 +101,10 @@ func LimitToCopy(commits []group.Offset, copiedEnds []int64) group.Offsets {
 		}
 	}
 	return limited
+}
+
+// AdvisePartitions says how a promoted topic gets the partitions that its source has added.
+func AdvisePartitions(topic string, count int) string {
+	return fmt.Sprintf("add it, which moves keys as in the source, with "+
+		"`malachi topic update %s --kafka-partitions %d --accept %s`", topic, count, consent.MovedKeys)
 }

@@ -30,8 +30,8 @@ func (s *Service) AppendLateBatch(
 		return nil, err
 	}
 	if int(c.Partition) >= len(ends) {
-		return nil, fmt.Errorf("topic %s has no partition %d: add it with "+
-			"`malachi topic update --kafka-partitions`: %w", c.Topic.Name, c.Partition, storage.ErrConflict)
+		return nil, fmt.Errorf("topic %s has no partition %d: %s: %w", c.Topic.Name, c.Partition,
+			mirror.AdvisePartitions(c.Topic.Name, int(c.Partition)+1), storage.ErrConflict)
 	}
 	if err := s.checkOlderValues(ctx, c.Topic, req.GetAccept()); err != nil {
 		return nil, err

@@ -53,7 +53,7 @@ var (
 
 // AccessAdvice says what the copier's user needs in the source.
 const AccessAdvice = "in Kafka, give the copier's user READ and DESCRIBE_CONFIGS on the topics, and DESCRIBE on the " +
-	"groups; in a Malachi source, create it with `malachi user create NAME --read '*' --cluster view`"
+	"groups and the cluster; in a Malachi source, create it with `malachi user create NAME --read '*' --cluster view`"
 
 // ErrOutOfRange is a cause of a failed fetch: the offset is outside the source's log.
 var ErrOutOfRange error = kerr.OffsetOutOfRange

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/consent"
+	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/host/machine"
@@ -140,10 +141,15 @@ func (l *lateAppender) findSpans(ctx context.Context, names []string) (spans []*
 			if claims := m.GetLateClaimOffsets(); number < len(claims) {
 				s.claimed = claims[number]
 			}
-			if b.High > s.next {
-				spans = append(spans, s)
-				l.log.tellOnce(s.describe())
+			if b.High <= s.next {
+				continue
 			}
+			if number >= len(m.GetPartitions()) {
+				return nil, refuse("topic %s has no partition %d: %s", m.GetTopic(), number,
+					mirror.AdvisePartitions(m.GetTopic(), len(bounds)))
+			}
+			spans = append(spans, s)
+			l.log.tellOnce(s.describe())
 		}
 	}
 	return spans, nil

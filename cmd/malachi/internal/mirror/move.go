@@ -115,8 +115,8 @@ func (c *clusters) checkMovable(ctx context.Context, m *v1.Mirror, name string, 
 	case slices.Contains(m.GetMovedGroups(), name):
 		return refuse("topic %s: %s", m.GetTopic(), explainMoved(m.GetTopic(), name))
 	case needed > len(m.GetPartitions()) && isPromoted(m):
-		return refuse("topic %s lacks a partition in which the group has committed: add it with "+
-			"`malachi topic update %[1]s --kafka-partitions %d`", m.GetTopic(), needed)
+		return refuse("topic %s lacks a partition in which the group has committed: %s", m.GetTopic(),
+			mirror.AdvisePartitions(m.GetTopic(), needed))
 	case needed > len(m.GetPartitions()):
 		return refuse("topic %s lacks a partition in which the group has committed: run the copier to add it",
 			m.GetTopic())
