@@ -90,7 +90,8 @@ func testExtraIssuer(s *site) {
 	})
 	s.run(0, "user create robots --oidc groups=robots"+asAdmin)
 	s.run(0, "whoami"+foreign, "No user has a condition", "`iss == "+other.issuer+" && ")
-	s.run(0, "user create typo --oidc 'sub=robot && groups=robots'"+asAdmin, "To require several claims")
+	s.run(2, "user create typo --oidc 'sub=robot && groups=robots'"+asAdmin, "would match nobody")
+	s.run(2, "user grant robots --oidc 'sub=robot || sub=ann'"+asAdmin, "would match nobody")
 	s.run(0, "user create ci --read t --oidc 'iss == "+other.issuer+" && groups == robots'"+asAdmin)
 
 	export := s.run(0, "user list -o json"+asAdmin)

@@ -56,8 +56,7 @@ func validateCondition(condition string) error {
 			!utf8.ValidString(term) || name != strings.TrimSpace(name) || value != strings.TrimSpace(value):
 			return invalid("oidc %s: want CLAIM=VALUE, such as groups=sre, or `CLAIM == VALUE && CLAIM == VALUE`, "+
 				"of at most %d bytes", Quote(condition), MaxClaim)
-		case sign == equalsSign && (strings.Contains(term, "&&") || strings.Contains(term, "||") ||
-			strings.Contains(value, equalsSign) || strings.ContainsAny(value[:1], `"'`)):
+		case sign == equalsSign && hasSyntax(term, value):
 			return invalid("oidc %s: join terms only with ` && `, and do not quote values; "+
 				"for alternatives, add another condition", Quote(condition))
 		}
@@ -65,10 +64,26 @@ func validateCondition(condition string) error {
 	return nil
 }
 
-// LooksLikeAllOf reports whether a condition requires one claim, but was probably meant to require
-// several.
-func LooksLikeAllOf(condition string) bool {
-	return !isAllOf(condition) && strings.Contains(condition, "&&")
+// hasSyntax reports whether a term has operators or quotes, which would be compared as text.
+func hasSyntax(term, value string) bool {
+	return strings.Contains(term, "&&") || strings.Contains(term, "||") || strings.Contains(value, equalsSign) ||
+		strings.IndexAny(value, `"'`) == 0
+}
+
+// CheckNewConditions refuses a condition of the first form that is written like an expression,
+// unless it is among the stored ones. Validate cannot refuse it, because replicas must still apply
+// the conditions of earlier releases. Errors: storage.ErrInvalid.
+func CheckNewConditions(conditions, stored []string) error {
+	for _, condition := range conditions {
+		_, value, _ := strings.Cut(condition, "=")
+		isExpression := hasSyntax(condition, value) || strings.HasPrefix(value, "=")
+		if isExpression && !isAllOf(condition) && !slices.Contains(stored, condition) {
+			return invalid("oidc %s would match nobody, because all text after its first = is one value: "+
+				"write `CLAIM == VALUE && CLAIM == VALUE` without quotes; for alternatives, add another condition",
+				Quote(condition))
+		}
+	}
+	return nil
 }
 
 // meets reports whether an OIDC proof has all claims of a condition. A condition that names no

@@ -60,3 +60,19 @@ func TestMalformedConditionsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyNewConditionsMustNotLookLikeExpressions(t *testing.T) {
+	for _, condition := range []string{"a=b && c=d", "a=b&&c", "a=b || a=c", "a==b", `a="b"`, "a=b and c == d"} {
+		conditions := []string{"x=y", condition}
+		if err := CheckNewConditions(conditions, []string{"x=y"}); !errors.Is(err, storage.ErrInvalid) {
+			t.Errorf("new %q: got %v, want ErrInvalid", condition, err)
+		}
+		if err := errors.Join(CheckNewConditions(conditions, conditions), validateCondition(condition)); err != nil {
+			t.Errorf("stored %q: got %v, want no error", condition, err)
+		}
+	}
+	ordinary := []string{"groups=R&D", "sub=auth0|1", "dn=CN=sre,OU=it", "id=YQ==", "name=O'Hara", "a == b && c == d"}
+	if err := CheckNewConditions(ordinary, nil); err != nil {
+		t.Errorf("got %v, want no error", err)
+	}
+}

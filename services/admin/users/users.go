@@ -162,6 +162,9 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 		if err := checkVersion(user.Name, old, req.ExpectVersion); err != nil {
 			return nil, err
 		}
+		if err := access.CheckNewConditions(user.Claims, cmp.Or(old, &access.User{}).Claims); err != nil {
+			return nil, err
+		}
 		revokes = old != nil && !user.Keeps(old)
 		return &access.Change{Put: user}, nil
 	})

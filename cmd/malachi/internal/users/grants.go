@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
@@ -79,16 +78,6 @@ func (f *grantFlags) parseSome() (access.Grants, error) {
 			"--manage, --policy or --cluster")
 	}
 	return grants, err
-}
-
-// warnOfConditions points out conditions that are valid, but probably not what was meant.
-func (f *grantFlags) warnOfConditions(std terminal.Streams) {
-	for _, condition := range f.claims {
-		if access.LooksLikeAllOf(condition) {
-			terminal.Say(std.Err, "malachi: %q compares one claim with all the text after its first =. "+
-				"To require several claims, write 'CLAIM == VALUE && CLAIM == VALUE'", condition)
-		}
-	}
 }
 
 // formatConditions lists OIDC conditions as in "any of: groups=sre, groups=dba".

@@ -256,5 +256,5 @@ func validateUser(u *v1.User) (err error) {
 		}
 		parsed.Keys = append(parsed.Keys, access.Key{Hash: hash})
 	}
-	return parsed.Validate()
+	return cmp.Or(parsed.Validate(), access.CheckNewConditions(parsed.Claims, nil))
 }

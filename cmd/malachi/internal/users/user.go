@@ -103,7 +103,6 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return nil, err
 		}
-		f.warnOfConditions(std)
 		return session.Call(ctx, s, "create user", s.Access().PutUser, &v1.PutUserRequest{
 			User: &v1.User{
 				Name: name, Grants: gate.GrantsToProto(grants), Oidc: f.claims,
@@ -127,7 +126,6 @@ func newUserGrant(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return nil, err
 		}
-		f.warnOfConditions(std)
 		return updateUser(ctx, s, name, func(u *v1.User) error {
 			held, err := gate.ParseGrants(u.GetGrants())
 			u.Grants = gate.GrantsToProto(append(held, added...).Sorted())
