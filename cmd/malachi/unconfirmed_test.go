@@ -28,6 +28,10 @@ func (partitionedAccess) ListUsers(context.Context, *v1.ListUsersRequest) (*v1.L
 	}}, nil
 }
 
+func (partitionedAccess) ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error) {
+	return &v1.ListAclsResponse{}, nil
+}
+
 func (partitionedAccess) PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error) {
 	return &v1.PutUserResponse{UnconfirmedBrokers: []string{"b2"}}, nil
 }

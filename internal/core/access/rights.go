@@ -48,6 +48,26 @@ func (s *State) findACLs(c Caller) (r aclRights) {
 	return r
 }
 
+// Allow reports whether the ACLs give any credential of a user a main use of a grant, on all the
+// grant's names.
+func (as ACLs) Allow(u *User, g Grant) bool {
+	n := g.Need()
+	if !slices.ContainsFunc(n.Actions, Action.IsOfACLs) {
+		n.Actions = n.listEffects()
+	}
+	proofs := []*Proof{{Kind: ByKey}}
+	if u.Name == Anonymous {
+		proofs = []*Proof{{}}
+	}
+	for _, subject := range u.Certificates {
+		proofs = append(proofs, &Proof{Kind: ByCertificate, Subject: subject})
+	}
+	s := State{acls: as}
+	return slices.ContainsFunc(proofs, func(p *Proof) bool {
+		return s.findACLs(Caller{Proof: p, Users: []*User{u}}).meet(n)
+	})
+}
+
 // meet reports whether the ACLs allow any action of a need.
 func (r aclRights) meet(n Need) bool {
 	if n.GrantsOnly || len(r.own)+len(r.everyone) == 0 {

@@ -98,3 +98,27 @@ func TestNobodyAllowsWhatTheyAreDenied(t *testing.T) {
 		}
 	}
 }
+
+func TestACLsAllowWhatAGrantDoes(t *testing.T) {
+	acls := SortACLs([]ACL{
+		{Everyone, ResourceTopic, false, "news", OpRead, false},
+		{"User:app", ResourceTopic, true, "shop.", OpAll, false},
+		{"User:app", ResourceTopic, false, "shop.cards", OpRead, true},
+		{"User:CN=app", ResourceTopic, false, "audit", OpWrite, false},
+		{"User:CN=app", ResourceCluster, false, ClusterName, OpDescribe, false},
+	})
+	app := &User{Name: "app", Certificates: []string{"CN=app"}}
+	for g, want := range map[Grant]bool{
+		{Read, "news", ""}: true, {Write, "news", ""}: false, {Consume, "news", "g"}: false,
+		{Read, "shop.*", ""}: true, {Read, "shop.cards", ""}: false, {Manage, "shop.a", ""}: true,
+		{Write, "audit", ""}: true, {Subject, "shop.a", ""}: false,
+		{Action: View}: true, {Action: Operate}: false, {Action: Admin}: false,
+	} {
+		if got := acls.Allow(app, g); got != want {
+			t.Errorf("%s: got %t, want %t", g, got, want)
+		}
+	}
+	if acls.Allow(&User{Name: Anonymous}, Grant{Read, "news", ""}) {
+		t.Error("got an ACL of all users for anonymous callers, want none")
+	}
+}

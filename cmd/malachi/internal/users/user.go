@@ -2,6 +2,7 @@ package users
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -25,7 +26,7 @@ func newUser(std terminal.Streams) *cobra.Command {
 		newUserExport(std), newUserImport(std))
 }
 
-// showsUser makes cmd print the user that change has stored.
+// showsUser makes cmd print the user that change has stored, also if change returns exit.ErrPartly.
 func showsUser(
 	cmd *cobra.Command, std terminal.Streams,
 	change func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error),
@@ -34,14 +35,14 @@ func showsUser(
 	cmd.Args = flags.OneArg("user")
 	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		resp, err := change(ctx, s, args[0])
-		if err == nil {
-			resp.User = gate.HideVerifiers(resp.GetUser())
-			err = terminal.Show(std.Out, out.Value, resp, userTable(resp.GetUser()))
-		}
-		if err != nil {
+		if err != nil && !errors.Is(err, exit.ErrPartly) {
 			return err
 		}
-		return checkConfirmed(resp.GetUnconfirmedBrokers())
+		resp.User = gate.HideVerifiers(resp.GetUser())
+		if err := terminal.Show(std.Out, out.Value, resp, userTable(resp.GetUser())); err != nil {
+			return err
+		}
+		return errors.Join(err, checkConfirmed(resp.GetUnconfirmedBrokers()))
 	})
 	return cmd
 }
@@ -141,7 +142,8 @@ func newUserRevoke(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "revoke USER", Short: "Remove grants from a user",
 		Long: `Remove grants from a user. Name each one as "malachi user describe" shows it.
-Exit code 7 means that some brokers did not confirm the change.`,
+Exit code 7 means that a wider grant or a Kafka ACL still gives the user the
+same right, or that some brokers did not confirm the change.`,
 		Example: "  malachi user revoke billing --read prices",
 	}
 	f := addUserFlags(cmd)
@@ -150,19 +152,37 @@ Exit code 7 means that some brokers did not confirm the change.`,
 		if err != nil {
 			return nil, err
 		}
+		shared, err := listACLs(ctx, s, access.Everyone)
+		if err != nil {
+			return nil, err
+		}
 		resp, err := updateUser(ctx, s, name, func(u *v1.User) error { return removeGrants(u, removed, f) })
-		left, _ := gate.ParseGrants(resp.GetUser().GetGrants()) // only for the warning
-		for _, g := range removed {
-			if i := slices.IndexFunc(left, func(held access.Grant) bool { return held.Covers(g) }); i >= 0 {
-				terminal.Say(std.Err, "malachi: %s still has `%s`, which includes `%s`", name, left[i], g)
-			}
+		if err != nil {
+			return nil, err
 		}
-		if n := len(resp.GetUser().GetAcls()); n > 0 && len(removed) > 0 {
-			terminal.Say(std.Err, "malachi: %s still has %s, which can allow the same: see `malachi user describe`",
-				name, terminal.Count(n, "Kafka ACL"))
-		}
-		return resp, err
+		return resp, checkRevoked(resp.GetUser(), shared, removed)
 	})
+}
+
+// checkRevoked returns exit.ErrPartly if a user still has the right of a removed grant. shared has
+// the ACLs of all users.
+func checkRevoked(u *v1.User, shared []access.ACL, removed access.Grants) error {
+	left, _ := gate.ParseGrants(u.GetGrants()) // removeGrants has parsed them
+	acls := access.SortACLs(append(gate.ACLsIn(u), shared...))
+	user := &access.User{Name: u.GetName(), Certificates: u.GetCertificates().GetSubjects()}
+	var kept []string
+	for _, g := range removed {
+		if i := slices.IndexFunc(left, func(held access.Grant) bool { return held.Covers(g) }); i >= 0 {
+			kept = append(kept, fmt.Sprintf("`%s` includes `%s`", left[i], g))
+		} else if acls.Allow(user, g) {
+			kept = append(kept, fmt.Sprintf("Kafka ACLs allow `%s`", g))
+		}
+	}
+	if len(kept) == 0 {
+		return nil
+	}
+	return fmt.Errorf("the change is stored, but %s still has access, because %s: see `malachi user describe`: %w",
+		u.GetName(), strings.Join(kept, ", and "), exit.ErrPartly)
 }
 
 // removeGrants fails unless u has exactly these grants, and the claims and certificates of f, so
