@@ -169,11 +169,27 @@ func testDeviceLogin(s *site) {
 	s.control("up")
 	s.run(0, "whoami", "ops")
 
-	_, last := s.editLogin("refresh_at")
+	_, last := s.editLogin()
 	s.run(0, "logout")
 	s.run(0, "whoami", "anonymous")
 	s.writeLogin(path, last)
+	s.run(4, "whoami", "the token has signed out")
+	s.editLogin("refresh_at")
 	s.run(4, "whoami", "the issuer refused", "run malachi login")
+	s.run(0, "logout")
+
+	// An outage of the issuer does not spare the token.
+	s.login("ann")
+	_, last = s.editLogin()
+	s.control("down")
+	s.run(7, "logout", "the login is deleted", "the issuer did not revoke")
+	s.run(0, "whoami", "anonymous")
+	s.writeLogin(path, last)
+	s.run(4, "whoami", "the token has signed out")
+
+	s.writeLogin(path, nil)
+	s.run(7, "logout", "unreadable")
+	s.run(0, "logout", "there is no login")
 }
 
 func testIDToken(s *site) {
@@ -189,8 +205,8 @@ func testIDToken(s *site) {
 	first.Kill()
 	s.startBroker(api, oidc.Config{ClientID: "web"})
 	s.run(6, "whoami", "another cluster", "malachi logout")
-	if out := s.run(0, "logout"); strings.Contains(out, "did not revoke") {
-		s.Errorf("got %q, want no warning about the revocation", out)
+	if out := s.run(7, "logout", "another cluster"); strings.Contains(out, "did not revoke") {
+		s.Errorf("got %q, want the issuer to have revoked the refresh token", out)
 	}
 	s.run(0, "whoami", "anonymous")
 }

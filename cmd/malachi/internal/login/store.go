@@ -30,6 +30,9 @@ import (
 // refreshRetryDelay spaces the refreshes of a token that is still valid while the issuer is down.
 const refreshRetryDelay = 5 * time.Second
 
+// ErrUnreadable means that the tokens of a removed login are unknown.
+var ErrUnreadable = errors.New("the file was unreadable")
+
 // Values of Login.TokenKind.
 const (
 	accessTokenKind = "access_token"
@@ -86,9 +89,21 @@ func (s Store) Save(ctx context.Context, l *Login) error {
 	return s.withLock(ctx, func() error { return s.write(l) })
 }
 
-// Delete removes the stored login, if any.
-func (s Store) Delete(ctx context.Context) error {
-	return s.withLock(ctx, func() error { return os.RemoveAll(s.path) })
+// Take removes the stored login, and returns its last tokens, or nil if there is none. A file that
+// cannot be read is removed too, with the error ErrUnreadable.
+func (s Store) Take(ctx context.Context) (l *Login, err error) {
+	if l, err = s.Load(); l == nil && err == nil {
+		return nil, nil // the lock would need a writable directory
+	}
+	err = s.withLock(ctx, func() error {
+		var unreadable error
+		l, unreadable = s.Load() // another process may have refreshed it
+		if err := os.RemoveAll(s.path); err != nil || unreadable == nil {
+			return err
+		}
+		return ErrUnreadable
+	})
+	return l, err
 }
 
 func (s Store) write(l *Login) error {

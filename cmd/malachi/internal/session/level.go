@@ -12,7 +12,7 @@ import (
 
 // anyLevelCommands, with their subcommands, also work with a cluster that is too old for the
 // others, because an operator needs them to upgrade it.
-var anyLevelCommands = []string{"broker", "cluster level", "cluster status", "debug", "login", "whoami"}
+var anyLevelCommands = []string{"broker", "cluster level", "cluster status", "debug", "login", "logout", "whoami"}
 
 func allowsAnyLevel(cmd *cobra.Command) bool {
 	_, path, _ := strings.Cut(cmd.CommandPath(), " ") // without the program's name

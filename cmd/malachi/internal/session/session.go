@@ -320,10 +320,10 @@ func (s *Session) connect(cfg client.Config) (_ *Session, err error) {
 	return s, nil
 }
 
-// WithToken opens another session to the same cluster with this credential.
-func (s *Session) WithToken(token string) (*Session, error) {
+// WithToken opens another session to the same servers, which sends a credential to only one cluster.
+func (s *Session) WithToken(token, cluster string) (*Session, error) {
 	cfg := s.cfg
-	cfg.Credential, cfg.Cluster = client.StaticCredential(token), s.Cluster()
+	cfg.Credential, cfg.Cluster = client.StaticCredential(token), cluster
 	return (&Session{Server: s.Server, Tell: s.Tell, allowsAnyLevel: s.allowsAnyLevel}).connect(cfg)
 }
 

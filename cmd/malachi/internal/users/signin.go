@@ -3,11 +3,15 @@ package users
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/login"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -138,7 +142,7 @@ func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error
 	if err != nil {
 		return err
 	}
-	signedIn, err := s.WithToken(l.Token)
+	signedIn, err := s.WithToken(l.Token, l.Cluster)
 	if err != nil {
 		return err
 	}
@@ -158,32 +162,66 @@ func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error
 
 func newLogout(std terminal.Streams) *cobra.Command {
 	return &cobra.Command{
-		Use: "logout", Short: "Delete the stored login", Args: flags.NoArgs,
-		Long: `Delete the tokens that "malachi login" stored for these servers, and ask the
-issuer to revoke the refresh token.`,
+		Use: "logout", Short: "Revoke and delete the stored login", Args: flags.NoArgs,
+		Long: `Delete the tokens that "malachi login" stored for these servers. Revoke the
+current token on every broker, and the refresh token if the issuer has a
+revocation endpoint. Exit code 7 means that the tokens are deleted, but a copy
+of them may still work.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			s, err := session.OpenAnonymous(cmd)
 			if err != nil {
 				return err
 			}
 			defer s.Quit()
-			store, err := login.StoreFor(s.Servers())
-			if err != nil {
-				return err
-			}
-			l, corrupt := store.Load()
-			if l == nil && corrupt == nil {
-				terminal.Say(std.Err, "there is no login for %s", s.Server)
-				return nil
-			}
-			if err := store.Delete(cmd.Context()); err != nil {
-				return err
-			}
-			if err := cmp.Or(l, &login.Login{}).Revoke(cmd.Context()); err != nil {
-				terminal.Say(std.Err, "malachi: the issuer did not revoke the refresh token: %v", err)
-			}
-			terminal.Say(std.Err, "logged out of %s", s.Server)
-			return nil
+			return signOut(cmd.Context(), s, std)
 		},
 	}
+}
+
+// signOut deletes the login even if it cannot revoke it, because its user may leave the machine.
+func signOut(ctx context.Context, s *session.Session, std terminal.Streams) error {
+	store, err := login.StoreFor(s.Servers())
+	if err != nil {
+		return err
+	}
+	l, err := store.Take(ctx)
+	switch {
+	case errors.Is(err, login.ErrUnreadable): // it is reported like a failed revocation
+	case err != nil:
+		return err
+	case l == nil:
+		terminal.Say(std.Err, "there is no login for %s", s.Server)
+		return nil
+	default:
+		if err = l.Revoke(ctx); err != nil {
+			err = fmt.Errorf("the issuer did not revoke the refresh token: %w", err)
+		}
+		err = errors.Join(err, revokeAtBrokers(ctx, s, l))
+	}
+	if err != nil {
+		// Only the text is kept, because the advice for a wrapped error would replace this message.
+		return fmt.Errorf("the login is deleted, but a copy of its tokens may work until they expire: %s: %w",
+			exit.Message(err), exit.ErrPartly)
+	}
+	terminal.Say(std.Err, "logged out of %s", s.Server)
+	return nil
+}
+
+func revokeAtBrokers(ctx context.Context, s *session.Session, l *login.Login) error {
+	if time.Now().After(l.Expires) {
+		return nil
+	}
+	signedIn, err := s.WithToken(l.Token, l.Cluster)
+	if err != nil {
+		return err
+	}
+	defer signedIn.Quit()
+	resp, err := session.Call(ctx, signedIn, "sign out", signedIn.Access().SignOut, &v1.SignOutRequest{})
+	switch unconfirmed := resp.GetUnconfirmedBrokers(); {
+	case errors.Is(err, client.ErrUnauthenticated): // the token has already ended
+		return nil
+	case len(unconfirmed) > 0:
+		return fmt.Errorf("these brokers accept the token until they reconnect: %s", strings.Join(unconfirmed, ", "))
+	}
+	return err
 }
