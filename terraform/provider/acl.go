@@ -219,9 +219,6 @@ func (a *acl) planExisting(m aclModel, isUnchanged bool, diags *diag.Diagnostics
 }
 
 func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest, diags *diag.Diagnostics) {
-	if diags.HasError() {
-		return
-	}
 	resp, err := callWithRetry(ctx, a.cluster, callTimeout, "change ACLs",
 		func(ctx context.Context) (*v1.ChangeAclsResponse, error) {
 			return a.cluster.Access().ChangeAcls(ctx, req)
@@ -229,15 +226,20 @@ func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest,
 	if err != nil {
 		diags.AddError(errorText(err), "")
 	}
-	warnOfUnconfirmed(diags, strings.TrimPrefix(m.Principal, access.PrincipalPrefix), resp.GetUnconfirmedBrokers())
+	requireConfirmed(diags, strings.TrimPrefix(m.Principal, access.PrincipalPrefix), resp.GetUnconfirmedBrokers())
 }
 
 // Create implements resource.Resource. As in Kafka, it succeeds if the ACL exists.
 func (a *acl) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
+		return
+	}
 	a.cluster.markManaged(createdACL, m.key()) // before the call: see Delete
 	a.create(ctx, m, &resp.Diagnostics)
+	// An unconfirmed DENY ACL stays out of the state too. Terraform would taint it there, and the next
+	// apply would delete it before creating it again.
 	if !resp.Diagnostics.HasError() {
 		resp.State.Raw = req.Plan.Raw
 	}
@@ -285,13 +287,14 @@ func (*acl) Update(context.Context, resource.UpdateRequest, *resource.UpdateResp
 func (a *acl) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
-	if a.cluster.isManaged(createdACL, m.key()) {
+	if resp.Diagnostics.HasError() || a.cluster.isManaged(createdACL, m.key()) {
 		return
 	}
 	allow, deny := m.toLists()
 	a.change(ctx, m, &v1.ChangeAclsRequest{Delete: allow, DeleteDeny: deny}, &resp.Diagnostics)
 	// A Create that began during the deletion may have reached the broker first. A Create that has
-	// not set its mark yet reaches the broker after the deletion.
+	// not set its mark yet reaches the broker after the deletion. A deletion that has failed can be
+	// stored too.
 	if a.cluster.isManaged(createdACL, m.key()) {
 		a.create(ctx, m, &resp.Diagnostics)
 	}

@@ -3,8 +3,6 @@ package provider
 import (
 	"context"
 	"fmt"
-	"log/slog"
-	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -17,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/api/rpc"
 )
 
 // aclsOf declares an ALLOW and a DENY ACL for each user, by its index.
@@ -103,41 +100,35 @@ func TestPlanRefusesToDeleteTheACLOfADuplicate(t *testing.T) {
 // slowDeletion is a broker with one ACL, which calls meanwhile before it applies a deletion.
 type slowDeletion struct {
 	malachiv1connect.UnimplementedAccessServiceHandler
-	exists    atomic.Bool
-	meanwhile func()
+	exists      atomic.Bool
+	meanwhile   func()
+	unconfirmed []string // of a deletion
 }
 
 func (b *slowDeletion) ChangeAcls(_ context.Context, req *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error) {
-	if len(req.GetDeleteDeny()) > 0 {
+	out := &v1.ChangeAclsResponse{}
+	if len(req.GetDelete()) > 0 {
 		b.meanwhile()
+		out.UnconfirmedBrokers = b.unconfirmed
 	}
-	b.exists.Store(len(req.GetCreateDeny()) > 0)
-	return &v1.ChangeAclsResponse{DenyApplied: true}, nil
+	b.exists.Store(len(req.GetCreate()) > 0)
+	return out, nil
 }
 
 func TestACLSurvivesADeletionThatItsCreationOvertakes(t *testing.T) {
-	ctx, a := t.Context(), &acl{managed{&cluster{}}}
-	var described resource.SchemaResponse
-	a.Schema(ctx, resource.SchemaRequest{}, &described)
-	state := tfsdk.State{Schema: described.Schema}
-	if diags := state.Set(ctx, aclModel{
-		Principal: "User:a", Operation: "READ", ResourceType: "TOPIC", PatternType: literal, ResourceName: "cards",
-		Permission: denyPermission,
-	}); diags.HasError() {
-		t.Fatal(diags)
-	}
-	broker := &slowDeletion{meanwhile: func() {
-		a.Create(ctx, resource.CreateRequest{Plan: tfsdk.Plan(state)}, &resource.CreateResponse{})
-	}}
-	web := httptest.NewServer(rpc.Handler(rpc.Services{Access: broker}, rpc.Deps{
-		Logger: slog.New(slog.DiscardHandler),
-	}))
-	defer web.Close()
-	a.cluster.Client = testcluster.OpenClient(t, client.Config{Servers: []string{web.URL}})
-	var deleted resource.DeleteResponse
-	a.Delete(ctx, resource.DeleteRequest{State: state}, &deleted)
-	if !broker.exists.Load() || deleted.Diagnostics.HasError() {
-		t.Errorf("got exists = %t and %v, want the ACL and no error", broker.exists.Load(), deleted.Diagnostics)
+	for _, unconfirmed := range [][]string{nil, {"b2"}} {
+		ctx, state, broker := t.Context(), newACLState(t, allowPermission), &slowDeletion{unconfirmed: unconfirmed}
+		a := &acl{}
+		broker.meanwhile = func() {
+			a.Create(ctx, resource.CreateRequest{Plan: tfsdk.Plan(state)}, &resource.CreateResponse{})
+		}
+		a.managed = connectTo(t, broker)
+		var deleted resource.DeleteResponse
+		a.Delete(ctx, resource.DeleteRequest{State: state}, &deleted)
+		if !broker.exists.Load() || deleted.Diagnostics.ErrorsCount() != len(unconfirmed) {
+			t.Errorf("got exists = %t and %v, want the ACL and %d errors",
+				broker.exists.Load(), deleted.Diagnostics, len(unconfirmed))
+		}
 	}
 }
 

@@ -212,14 +212,16 @@ func (u *user) put(
 	default:
 		m.Version = types.Int64Value(int64(resp.GetUser().GetVersion()))
 		diags.Append(state.Set(ctx, m)...)
-		warnOfUnconfirmed(diags, m.Name, resp.GetUnconfirmedBrokers())
+		requireConfirmed(diags, m.Name, resp.GetUnconfirmedBrokers())
 	}
 }
 
-func warnOfUnconfirmed(diags *diag.Diagnostics, name string, brokers []string) {
-	if len(brokers) > 0 {
-		diags.AddWarning(fmt.Sprintf("some brokers may honor the old rights of user %s until they reconnect", name),
-			"These brokers did not confirm the change: "+strings.Join(brokers, ", ")+".")
+// requireConfirmed fails a change that has removed access, unless every broker has confirmed it.
+func requireConfirmed(diags *diag.Diagnostics, name string, unconfirmed []string) {
+	if len(unconfirmed) > 0 {
+		diags.AddError(fmt.Sprintf("some brokers may honor the old rights of user %s until they reconnect", name),
+			"The change is stored, but these brokers did not confirm it: "+strings.Join(unconfirmed, ", ")+
+				". Stop them if that is urgent. Then apply again, to make the changes that this error has held back.")
 	}
 }
 
@@ -278,5 +280,5 @@ func (u *user) Delete(ctx context.Context, req resource.DeleteRequest, resp *res
 	if err != nil && reasonOf(err) != v1.Reason_USER_NOT_FOUND {
 		resp.Diagnostics.AddError(errorText(err), "")
 	}
-	warnOfUnconfirmed(&resp.Diagnostics, m.Name, deleted.GetUnconfirmedBrokers())
+	requireConfirmed(&resp.Diagnostics, m.Name, deleted.GetUnconfirmedBrokers())
 }
