@@ -1,5 +1,8 @@
 // What the record list shows, saves and stores is right, also after an erasure or a lost response.
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { CompactionService, Consumer } from "@malachilog/client";
+import { Gap_Kind, GapSchema } from "@malachilog/client/v1/common_pb";
+import { ReadLastResponseSchema } from "@malachilog/client/v1/fetch_pb";
 import { expect, type Page } from "@playwright/test";
 import { readFileSync } from "node:fs";
 import { type Cluster, numbered } from "./cluster";
@@ -76,6 +79,22 @@ test("a download has every match of its search, or says that it does not", async
   const part = await saveFile(page, click("Stop and save"));
   expect([part.name, part.values.length]).toEqual(["matches.partial.jsonl", 1000]);
   await expect(page.getByText("the file may lack matches: the search was stopped")).toBeVisible();
+});
+
+test("a download that passes lost records is partial", async ({ ui, page, cluster }) => {
+  await cluster.addTopic("lost.records");
+  await cluster.produce("lost.records", numbered(3));
+  await ui.open("/topics/lost.records/records?q=record");
+  await expect(ui.records).toHaveCount(3);
+  await page.route(/ReadLast/, async (route) => {
+    const read = fromBinary(ReadLastResponseSchema, await (await route.fetch()).body());
+    read.gaps.push(create(GapSchema, { kind: Gap_Kind.LOST }));
+    const body = Buffer.from(toBinary(ReadLastResponseSchema, read));
+    await route.fulfill({ contentType: "application/proto", body });
+  });
+  const file = await saveFile(page, () => ui.button("Download as JSON Lines").click());
+  expect([file.name, file.values.length]).toEqual(["lost.records.partial.jsonl", 3]);
+  await expect(page.getByText("the file may lack matches: some records were declared lost")).toBeVisible();
 });
 
 test("a repeated submission stores one record", async ({ ui, page, cluster }) => {

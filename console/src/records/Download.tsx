@@ -50,9 +50,9 @@ async function saveMatches(query: Query, signal: AbortSignal, onProgress: (count
     if (!signal.aborted) throw error;
     shortfall = "the search was stopped";
   }
-  const { undecoded, keyWarning = "" } = feed.state;
-  if (undecoded > 0 && query.search?.filter.contains)
-    shortfall ||= `${plural(undecoded, "record")} could not be decoded`;
+  const { undecoded, hasLoss, keyWarning = "" } = feed.state;
+  if (undecoded > 0) shortfall ||= `${plural(undecoded, "record")} could not be decoded`;
+  if (hasLoss) shortfall ||= "some records were declared lost";
   shortfall ||= keyWarning;
   download(`${query.topic}${shortfall && ".partial"}.jsonl`, query.forwards ? pages : pages.toReversed());
   const saved = `Saved ${plural(count, "record")}`;

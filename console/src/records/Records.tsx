@@ -112,7 +112,7 @@ export function Records(props: {
           The key is searched in every encoding, which reads all ranges. Its stored bytes in hex are faster.
         </Notice>
       )}
-      <Losses state={state} isSearch={search?.filter.contains !== undefined} />
+      <Losses state={state} />
       {rows.length > 0 ? (
         <RecordList rows={rows} pinned={pinned} onScrollAway={() => live && setParams({ live: "" })} live={live} />
       ) : isTopicEmpty && isMirror ? (
@@ -183,14 +183,13 @@ function PrefixHint({ topic }: { topic: string }): ReactNode {
   return data && "A prefix does not find keys that have a schema: enter the whole key.";
 }
 
-function Losses({ state, isSearch }: { state: FeedState; isSearch: boolean }): ReactNode {
+function Losses({ state }: { state: FeedState }): ReactNode {
   const notes = [
     state.droppedOlder > 0 && `Dropped ${plural(state.droppedOlder, "older row")} from this page to limit its memory.`,
     state.droppedNewer > 0 && `Dropped ${plural(state.droppedNewer, "newer row")} from this page to limit its memory.`,
     state.skippedAhead && "The tail could not keep up and skipped records. Use the CLI to read them all.",
     state.gaps > 0 && "Some records no longer exist: they have expired, were compacted or were declared lost.",
-    isSearch &&
-      state.undecoded > 0 &&
+    state.undecoded > 0 &&
       `${plural(state.undecoded, "record")} could not be decoded, so the search may have missed matches. ` +
         `The first reason: ${visible(state.undecodedReason ?? "")}`,
   ].filter(Boolean);

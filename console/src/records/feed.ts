@@ -1,6 +1,6 @@
 import { timestampDate } from "@bufbuild/protobuf/wkt";
 import { type ConsumerRecord, FetchService, MalachiError } from "@malachilog/client";
-import { Encoding } from "@malachilog/client/v1/common_pb";
+import { Encoding, Gap_Kind } from "@malachilog/client/v1/common_pb";
 import type { FetchResponse, Filter, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
 import { dropErased } from "./erasures";
@@ -59,7 +59,9 @@ export interface FeedState {
   skippedAhead: boolean;
   /** Places where records no longer exist. */
   gaps: number;
-  /** Records that were read or searched but could not be decoded, and the reason for the first. */
+  /** One of those places had records that were declared lost. */
+  hasLoss?: boolean;
+  /** Records that a search had to decode but could not, and the reason for the first. */
   undecoded: number;
   undecodedReason?: string | undefined;
   /** The search compares decoded keys. */
@@ -246,9 +248,12 @@ export class Feed {
     const sifted = matches.length < records.length;
     if (sifted) this.#pageRecords = siftedRecords;
     const scannedBytes = this.state.scannedBytes + Number(page.scannedBytes ?? valueBytesOf(records));
-    const undecoded = this.state.undecoded + (page.decoding?.failed ?? 0);
-    const undecodedReason = this.state.undecodedReason || page.decoding?.reason;
-    this.state = { ...this.state, scannedBytes, gaps: this.state.gaps + page.gaps.length, undecoded, undecodedReason };
+    const decoding = (this.#filter?.contains ?? this.#filter?.decodedKey) && page.decoding;
+    const undecoded = this.state.undecoded + (decoding?.failed ?? 0);
+    const undecodedReason = this.state.undecodedReason || decoding?.reason;
+    const gaps = this.state.gaps + page.gaps.length;
+    const hasLoss = this.state.hasLoss === true || page.gaps.some((gap) => gap.kind === Gap_Kind.LOST);
+    this.state = { ...this.state, scannedBytes, gaps, hasLoss, undecoded, undecodedReason };
     return matches.map((r) => toRow(r, this.#serial++, sifted));
   }
 
