@@ -4,7 +4,7 @@ import { ResolveKeyResponseSchema } from "@malachilog/client/v1/fetch_pb";
 import { expect } from "@playwright/test";
 import { readFileSync } from "node:fs";
 import type { Cluster } from "./cluster";
-import { test } from "./fixtures";
+import { type Console, test } from "./fixtures";
 
 const record = (...fields: object[]): string => JSON.stringify({ type: "record", name: "Order", fields });
 const orderFields = [
@@ -181,6 +181,71 @@ test("a key is found and deleted in every encoding, and no other key is", async 
   await expect(ui.dialog).toContainText("2 records were stored");
   await ui.button("Done").click();
   await expect(ui.records).toHaveCount(4);
+});
+
+async function openTombstone(ui: Console, topic: string): Promise<(key: string) => Promise<void>> {
+  await ui.go(`/topics/${topic}`);
+  await expect(ui.page.getByRole("heading", { level: 1 })).toContainText(topic);
+  await ui.button("Produce").click();
+  await ui.dialog.getByLabel("Tombstone").check();
+  await ui.dialog.getByLabel("to confirm").fill(topic);
+  return async (key) => {
+    await ui.dialog.getByLabel("Key", { exact: true }).fill(key);
+    await ui.dialog.getByRole("button", { name: "Produce" }).click();
+  };
+}
+
+test("a tombstone is refused unless its key is resolved or exact", async ({ ui, page, cluster }) => {
+  const [encoded, plain] = ["writer.avro", "writer.plain"];
+  const { order } = await addOrders(cluster, encoded, 1);
+  await cluster.addTopic(plain);
+  await ui.open("/topics", await cluster.addUser("deleter", { write: ["writer.*"] }));
+  let submit = await openTombstone(ui, encoded);
+  await submit("o-0");
+  await expect(ui.dialog.getByRole("alert")).toContainText("needs the grant read");
+  await submit(`0x${order(0).key.toString("hex").replace(/../g, " $&")}`);
+  await ui.button("Done").click();
+  expect((await readAll(cluster, encoded)).map((r) => r.key)).toEqual([order(0).key, order(0).key]);
+
+  submit = await openTombstone(ui, plain);
+  await page.route(/GetSchema/, (route) => route.fulfill({ status: 500 }));
+  await submit("ann");
+  await expect(ui.dialog.getByRole("alert")).toBeVisible();
+  await page.unroute(/GetSchema/);
+  await submit("bob");
+  await ui.button("Done").click();
+  expect((await readAll(cluster, plain)).map((r) => String(r.key))).toEqual(["bob"]);
+});
+
+test("a repeated tombstone is stored once for each encoding", async ({ ui, page, cluster }) => {
+  const topic = "avro.resent";
+  await addOrders(cluster, topic, 1);
+  await cluster.produce(topic, [{ key: "o-0", value: "plain" }]);
+  await ui.open("/topics");
+  const submit = await openTombstone(ui, topic);
+  await page.route(/\/Produce$/, (route) => route.fetch().then(() => route.abort()));
+  await submit("o-0");
+  await expect(ui.dialog.getByRole("alert")).toContainText("may have been stored");
+  await page.unroute(/\/Produce$/);
+  await submit("o-0");
+  await ui.button("Done").click();
+  expect(await readAll(cluster, topic)).toHaveLength(4);
+});
+
+test("a key that cannot be decoded makes a download partial, and stops a tombstone", async ({ ui, page, cluster }) => {
+  const topic = "avro.undecoded";
+  await addOrders(cluster, topic, 1);
+  await cluster.produce(topic, [{ key: encodeAvro(99_999, "o-0"), value: "v" }]);
+  await ui.open(`/topics/${topic}?key=o-0`);
+  await expect(ui.records).toHaveCount(1);
+  await ui.download();
+  await expect(page.getByText("the file may lack matches: 1 record could not be decoded")).toBeVisible();
+  await expect(page.getByText("so the search may have missed matches")).toBeVisible();
+
+  const submit = await openTombstone(ui, topic);
+  await submit("o-0");
+  await expect(ui.dialog.getByRole("alert")).toContainText("may be this key");
+  expect(await readAll(cluster, topic)).toHaveLength(2);
 });
 
 test("an erasure scans for rare encodings, covers older versions, and keeps other types", async ({ ui, cluster }) => {

@@ -1,39 +1,29 @@
 import type { ProducerRecord } from "@malachilog/client";
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
-import { useCaller } from "../api/caller";
 import { parsePairs } from "../lib/pairs";
-import { ActionForm, type Fields } from "../ui/Dialog";
+import { ActionForm } from "../ui/Dialog";
 import { Checkbox, Field, Notice, TextField } from "../ui/elements";
 import { encodeJson, encodeKey, useLatestSchema } from "./encode";
 import { exactKeyHint } from "./filter";
 import { resolveTombstones } from "./keys";
 import type { StoredRecord } from "./read";
 import { SubjectField, UncheckedSchema } from "./SubjectField";
-import { Submitter } from "./submit";
+import { type Build, Submitter } from "./submit";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
 
 /** Stores records, and returns the confirmation. */
-async function produce(
-  submitter: Submitter,
-  topic: string,
-  records: ProducerRecord[],
-  warning?: string,
-): Promise<ReactNode> {
-  const warnings = [warning, await submitter.store(topic, records)].filter(Boolean);
+async function produce(submitter: Submitter, topic: string, typed: unknown[], build: Build): Promise<ReactNode> {
+  const { count, warning } = await submitter.store(topic, typed, build);
   dispatchEvent(new Event(producedEvent));
   return (
     <>
       <Notice tone="good">
-        {records.length === 1 ? "The record was" : `${records.length} records were`} stored in {topic}.
+        {count === 1 ? "The record was" : `${count} records were`} stored in {topic}.
       </Notice>
-      {warnings.map((text) => (
-        <Notice key={text} tone="warn">
-          Warning: {text}
-        </Notice>
-      ))}
+      {warning && <Notice tone="warn">Warning: {warning}</Notice>}
     </>
   );
 }
@@ -51,7 +41,8 @@ export function ProduceAgain(props: { topic: string; isMirror: boolean; record: 
       action={(field) => {
         const named = partition === undefined ? "" : field("partition").trim();
         const toPartition = named === "" ? undefined : Number(named);
-        return produce(submitter, field("topic").trim(), [{ key, value, headers, tombstone, toPartition }]);
+        const build = () => [{ key, value, headers, tombstone, toPartition }];
+        return produce(submitter, field("topic").trim(), [toPartition], build);
       }}
     >
       <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
@@ -80,13 +71,23 @@ export function ProduceAgain(props: { topic: string; isMirror: boolean; record: 
   );
 }
 
+const fieldNames = [
+  "key",
+  "keySubject",
+  "keyType",
+  "value",
+  "valueSubject",
+  "message",
+  "headers",
+  "partition",
+] as const;
+type FieldName = (typeof fieldNames)[number];
+
 /** Returns the form's record, or a tombstone for each encoding of its key. Text without a subject stays as typed. */
 async function buildRecords(
   topic: string,
-  field: Fields,
+  field: (name: FieldName) => string,
   tombstone: boolean,
-  canRead: boolean,
-  warn: (text: string) => void,
 ): Promise<ProducerRecord[]> {
   const [key, keySubject, value, valueSubject] = [
     field("key"),
@@ -97,21 +98,20 @@ async function buildRecords(
   const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
   const toPartition = field("partition") === "" ? undefined : Number(field("partition"));
   const record = { value, headers, tombstone, toPartition };
-  if (tombstone && canRead) {
-    const forms = await resolveTombstones(topic, keySubject, key, warn);
+  if (tombstone) {
+    const forms = await resolveTombstones(topic, key, field("keyType").trim());
     return forms.map((form) => ({ ...record, key: form.key, headers: [...headers, ...form.headers] }));
   }
   return [
     {
       ...record,
-      key: key && (tombstone || keySubject) ? await encodeKey(keySubject, key) : key || undefined,
+      key: key && keySubject ? await encodeKey(keySubject, key) : key || undefined,
       value: valueSubject ? (await encodeJson("value", valueSubject, value, field("message").trim())).data : value,
     },
   ];
 }
 
 export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
-  const canRead = useCaller({ topic: name }).can("READ_RECORDS");
   const [tombstone, setTombstone] = useState(false);
   const [submitter] = useState(() => new Submitter());
   const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
@@ -124,11 +124,9 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
       submit="Produce"
       confirm={tombstone ? name : undefined}
       disabled={isPending}
-      action={async (field) => {
-        let warning: string | undefined;
-        const records = await buildRecords(name, field, tombstone, canRead, (text) => (warning = text));
-        return produce(submitter, name, records, warning);
-      }}
+      action={(field) =>
+        produce(submitter, name, [tombstone, ...fieldNames.map(field)], () => buildRecords(name, field, tombstone))
+      }
     >
       <TextField
         label="Key"
@@ -152,16 +150,23 @@ export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }):
           hint={tombstone ? "By default, each one that holds the key" : "By default, the topic's partitioner chooses."}
         />
       )}
-      {tombstone && encodes && !canRead && (
-        <Notice tone="warn">Without the grant to read, only one encoding of the key is deleted.</Notice>
+      {tombstone ? (
+        <TextField
+          label="Record or message"
+          name="keyType"
+          hint="The full name (key_type), if several types have this key"
+        />
+      ) : (
+        <>
+          <UncheckedSchema error={keySchema.error ?? valueSchema.error} />
+          <Checkbox label="Encode JSON with a schema" checked={encodes} onChange={(e) => setChosen(e.target.checked)} />
+        </>
       )}
-      <UncheckedSchema error={keySchema.error ?? valueSchema.error} />
-      <Checkbox label="Encode JSON with a schema" checked={encodes} onChange={(e) => setChosen(e.target.checked)} />
-      {encodes && !isPending && (
+      {encodes && !tombstone && !isPending && (
         <div className="columns">
           <SubjectField part="Key" initial={keySchema.data ? `${name}-key` : ""} />
-          {!tombstone && <SubjectField part="Value" initial={valueSchema.data ? `${name}-value` : ""} />}
-          {!tombstone && (valueSchema.data?.type ?? "PROTOBUF") === "PROTOBUF" && (
+          <SubjectField part="Value" initial={valueSchema.data ? `${name}-value` : ""} />
+          {(valueSchema.data?.type ?? "PROTOBUF") === "PROTOBUF" && (
             <TextField label="Protobuf message" name="message" hint="The value's full name; by default, the first" />
           )}
         </div>

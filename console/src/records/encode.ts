@@ -10,15 +10,22 @@ import { isJson } from "./payload";
 /** A registry that is down must not block work with plain records for long. */
 const lookupMs = 3000;
 
-/** The data is null if the subject does not exist. It is read once, so an open form does not change. */
+/** Returns null if the subject does not exist. */
+export function findLatestSchema(
+  subject: string,
+  options?: { signal: AbortSignal; timeoutMs: number },
+): Promise<GetSchemaResponse | null> {
+  return schemas.getSchema({ schema: { subject } }, options).catch((error: unknown) => {
+    if (hasCode(error, Code.NotFound)) return null;
+    throw error;
+  });
+}
+
+/** The schema is read once, so an open form does not change. */
 export function useLatestSchema(subject: string): UseQueryResult<GetSchemaResponse | null> {
   return useQuery({
     queryKey: ["latest schema", subject],
-    queryFn: ({ signal }) =>
-      schemas.getSchema({ schema: { subject } }, { signal, timeoutMs: lookupMs }).catch((error: unknown) => {
-        if (hasCode(error, Code.NotFound)) return null;
-        throw error;
-      }),
+    queryFn: ({ signal }) => findLatestSchema(subject, { signal, timeoutMs: lookupMs }),
     staleTime: "static",
     refetchInterval: false,
     gcTime: 0,
@@ -52,7 +59,7 @@ async function encodeKeyText(subject: string, text: string): Promise<EncodeJsonR
   }
 }
 
-/** Returns the bytes of a whole key, which is in hex, JSON for a subject, or else plain text. */
+/** Returns the bytes of a whole key, which is in hex, or else JSON for the subject. */
 export async function encodeKey(subject: string, text: string): Promise<Uint8Array> {
-  return !subject || isHexKey(text) ? parseExactKey(text) : (await encodeKeyText(subject, text)).data;
+  return isHexKey(text) ? parseExactKey(text) : (await encodeKeyText(subject, text)).data;
 }

@@ -1,5 +1,5 @@
 // Stores the records of a form once, however often the form is submitted.
-import { create, toJsonString } from "@bufbuild/protobuf";
+import { create } from "@bufbuild/protobuf";
 import { MalachiError, ProduceService, type ProducerRecord } from "@malachilog/client";
 import { type ProduceRequest, ProduceRequestSchema } from "@malachilog/client/v1/produce_pb";
 import { client } from "../api/client";
@@ -7,37 +7,33 @@ import { sleep } from "./read";
 
 const [patienceMs, retryMs] = [10_000, 500];
 
-interface Submission {
-  /** Brokers recognize a resend by this ID. */
-  readonly producer: string;
-  mayBeStored: boolean;
-}
+export type Build = () => ProducerRecord[] | Promise<ProducerRecord[]>;
 
 /** Belongs to one form. A form that is opened again stores equal records again. */
 export class Submitter {
-  /** By the content of the request, because an edited record is another record. */
-  readonly #submissions = new Map<string, Submission>();
+  /**
+   * The requests that may be stored, by what was typed. They are not built again, because the result
+   * can differ: a stored tombstone changes the encodings that its key has, for example.
+   */
+  readonly #unsettled = new Map<string, ProduceRequest>();
 
-  /** Returns the broker's warning, or "". */
-  async store(topic: string, records: ProducerRecord[]): Promise<string> {
-    const request = toRequest(topic, records);
-    const content = toJsonString(ProduceRequestSchema, request);
-    const submission = this.#submissions.get(content) ?? { producer: newProducerId(), mayBeStored: false };
-    this.#submissions.set(content, submission);
-    const stamped = { ...request, producer: submission.producer, sequence: 1n };
+  /** `typed` has all input of `build`, because an edited record is another record. */
+  async store(topic: string, typed: unknown[], build: Build): Promise<{ count: number; warning: string }> {
+    const input = JSON.stringify([topic, typed]);
+    const request = this.#unsettled.get(input) ?? toRequest(topic, await build());
     const deadline = performance.now() + patienceMs;
     for (;;) {
       try {
-        const { results } = await client.service(ProduceService).produce(stamped, { timeoutMs: patienceMs });
-        return results[0]?.warning ?? "";
+        const { results } = await client.service(ProduceService).produce(request, { timeoutMs: patienceMs });
+        return { count: request.records.length, warning: results[0]?.warning ?? "" };
       } catch (error) {
         if (!(error instanceof MalachiError)) throw error;
-        submission.mayBeStored ||= error.outcomeUnknown;
+        if (error.outcomeUnknown) this.#unsettled.set(input, request);
         if (error.temporary && performance.now() < deadline) {
           await sleep(retryMs);
           continue;
         }
-        if (!submission.mayBeStored) throw error;
+        if (!this.#unsettled.has(input)) throw error;
         const advice = "The record may have been stored. Submit this form again unchanged: that stores no duplicate.";
         throw new Error(`${error.message}. ${advice}`, { cause: error });
       }
@@ -55,6 +51,8 @@ function toRequest(topic: string, records: ProducerRecord[]): ProduceRequest {
     ({ form: { case: "data", value: typeof data === "string" ? new TextEncoder().encode(data) : data } }) as const;
   return create(ProduceRequestSchema, {
     topic,
+    producer: newProducerId(), // brokers recognize a resend by it
+    sequence: 1n,
     records: records.map(({ key, value, headers = [], tombstone, toPartition }) => ({
       key: key === undefined ? undefined : toPayload(key),
       value: tombstone ? undefined : toPayload(value),
