@@ -139,6 +139,29 @@ func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
 	})
 }
 
+func TestErasureIsRefusedIfARecordMaySpellItsKeyDifferently(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		register := func(field string) int32 {
+			return f.register(topic+"-key",
+				schemaclient.Schema{Text: `{"type":"record","name":"User","fields":[` + field + `]}`})
+		}
+		old := register(`{"name":"id","type":"int"}`)
+		renamed := register(`{"name":"user","type":"int","aliases":["id"]}`)
+		f.produceInOrder([]client.Record{{Key: frame(old, 2*1)}, {Key: frame(renamed, 2*1)}, {Key: frame(old, 2*2)}})
+
+		erase := func(key string) *v1.EraseKeyRequest { return &v1.EraseKeyRequest{Topic: topic, Key: text(key)} }
+		f.requireKeyProblem(erase(`{"id":1}`), v1.KeyProblem_UNDECODED, "another spelling")
+		if got := f.eraseAndCount(erase(`{"id":2}`)); got != 1 {
+			f.t.Errorf("the erasure of a key with one spelling has removed %d records, want 1", got)
+		}
+		if got := f.eraseAndCount(erase(`{"user":1}`)); got != 2 {
+			f.t.Errorf("the erasure with the latest name has removed %d records, want 2", got)
+		}
+	})
+}
+
 // hideEncodedKey puts a value of the key anna, with a schema, between plain keys. Then it makes the
 // segments unreadable, so that no call can finish its search.
 func (f *fixture) hideEncodedKey() (encoded []byte) {

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/storage"
 )
 
 // ErasureOptions say what an erasure may leave open.
 type ErasureOptions struct {
-	// AcceptUndecoded turns the refusal for keys whose schema is not available into a warning.
+	// AcceptUndecoded turns the refusal for keys that cannot be compared with this key into a
+	// warning. Their schema is not available, or spells keys differently.
 	AcceptUndecoded bool
 	// MaySearchLater means that the erasure can call FindOtherForms in the background.
 	MaySearchLater bool
@@ -49,7 +49,11 @@ func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out 
 	if len(forms) == 0 {
 		k.warnOfAbsence()
 	}
-	if forms, out.HasHiddenText, err = k.addHiddenForms(ctx, forms); err != nil {
+	sample, encodings, err := k.sampleEncodings(ctx, forms)
+	if err != nil {
+		return out, err
+	}
+	if forms, out.HasHiddenText, err = k.addHiddenForms(ctx, forms, sample, encodings); err != nil {
 		return out, err
 	}
 	if len(forms) == 0 && k.query.Type != "" {
@@ -61,8 +65,11 @@ func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out 
 	if err := k.checkExclusive(ctx, forms); err != nil {
 		return out, err
 	}
+	if err := k.checkDecoded(o.AcceptUndecoded); err != nil {
+		return out, err
+	}
 	out.Forms = formsToProto(forms)
-	return out, k.checkDecoded(o.AcceptUndecoded)
+	return out, k.checkSpellings(ctx, forms, encodings, o.AcceptUndecoded)
 }
 
 // checkPlain reports whether the topic shows no key with a schema, and whether it has read all
@@ -144,14 +151,12 @@ func (k *Resolver) warnOfAbsence() {
 	k.warn(v1.KeyProblem_ABSENT, "topic %s has no record with this key: check its spelling", k.query.Topic)
 }
 
-// addHiddenForms adds the forms that trimmed or expired records can have to the result of
-// findForms: those of every version of the key subject, and of the encodings that other keys use.
-// It invents no others, not even the plain key, because a consumer can fail on the marker of an
-// encoding that it does not expect. hasHiddenText is for Selection. It warns of what can remain.
-func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) (_ []form, hasHiddenText bool, _ error) {
+// sampleEncodings returns a sample of keys that includes the result of findForms, and their
+// encodings together with those of every version of the key subject.
+func (k *Resolver) sampleEncodings(ctx context.Context, forms []form) ([]record, []encoding, error) {
 	sample, err := k.sampleKeys(ctx)
 	if err != nil {
-		return nil, false, err
+		return nil, nil, err
 	}
 	if err := k.loadVersions(ctx); err != nil {
 		k.addUndecoded(1, storage.Text(err))
@@ -161,10 +166,19 @@ func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) (_ []form, 
 		sample = append(sample, record{Key: f.Key, Headers: f.Headers, Tombstone: true})
 	}
 	known := k.listEncodings(sample)
+	return sample, k.addVersions(known, hasHeaders(known)), nil
+}
+
+// addHiddenForms adds the forms that trimmed or expired records can have in the encodings of
+// sampleEncodings. It invents no others, not even the plain key, because a consumer can fail on the
+// marker of an encoding that it does not expect. hasHiddenText is for Selection.
+func (k *Resolver) addHiddenForms(
+	ctx context.Context, forms []form, sample []record, encodings []encoding,
+) (_ []form, hasHiddenText bool, _ error) {
 	mayBePlain := !slices.ContainsFunc(sample, func(r record) bool {
 		return k.isTextAnotherKey(r.Headers)
 	})
-	predicted, misfits := k.predictForms(k.addVersions(known, hasHeaders(known)))
+	predicted, misfits := k.predictForms(encodings)
 	for _, f := range predicted {
 		if i := findForm(forms, f.Key); i >= 0 {
 			if !forms[i].HasValue && forms[i].Headers == nil { // replaces a marker that lacks its header
@@ -184,25 +198,9 @@ func (k *Resolver) addHiddenForms(ctx context.Context, forms []form) (_ []form, 
 	if len(forms) == 0 && len(misfits) > 0 && k.query.Type == "" {
 		return nil, false, refuse(v1.KeyProblem_MISFIT, "the key has no record, and does not fit schema %d", misfits[0])
 	}
-	k.warnOfSpellings(misfits)
 	if !mayBePlain || len(forms) == 0 || hasForm(forms, k.key.Text) || (record{Key: k.key.Text}).isEncoded() {
 		return forms, false, nil
 	}
 	other, err := k.findOtherKey(ctx, form{Key: k.key.Text})
 	return forms, other == nil, err
-}
-
-// warnOfSpellings says why records of the key may decode to other JSON.
-func (k *Resolver) warnOfSpellings(misfits []schema.ID) {
-	var reason string
-	switch {
-	case len(misfits) > 0:
-		reason = fmt.Sprint("the key does not fit schema ", misfits[0])
-	case slices.ContainsFunc(k.versions, func(v version) bool { return v.hasJSONDefaults }):
-		reason = "the defaults of a JSON Schema are not applied"
-	default:
-		return
-	}
-	k.warn(v1.KeyProblem_MISFIT, "%s, so records that spell the key differently may remain: look for them "+
-		"with `malachi consume %s --decode --exit-at-end -o json`", reason, k.query.Topic)
 }

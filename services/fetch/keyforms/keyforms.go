@@ -7,6 +7,7 @@
 //   - scan.go reads the whole topic. For a caller who may not, lookup.go reads the forms that
 //     predict.go expects.
 //   - types.go keeps apart keys that have the same JSON, such as user 1 and order 1.
+//   - spellings.go finds keys that have different JSON, but may be the same key.
 //
 // It keeps no state between calls, and starts no goroutines. No error contains the key, because
 // errors are logged.

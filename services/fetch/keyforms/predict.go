@@ -113,10 +113,7 @@ func (k *Resolver) addVersions(known []encoding, withHeaders bool) []encoding {
 // predictForms returns the forms of the key, and the schemas that it does not fit. Once the key's
 // type is known, it leaves out other types.
 func (k *Resolver) predictForms(encodings []encoding) (forms []form, misfits []schema.ID) {
-	wanted := k.query.Type
-	if len(k.types) == 1 {
-		wanted = k.types[0]
-	}
+	wanted := k.selectType()
 	add := func(f form) {
 		if !hasForm(forms, f.Key) {
 			forms = append(forms, f)

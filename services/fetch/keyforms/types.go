@@ -14,6 +14,14 @@ func (k *Resolver) isOtherType(a, b string) bool {
 	return a != "" && b != "" && k.findLatestName(a) != k.findLatestName(b)
 }
 
+// selectType returns the key's type, or "" while that is open.
+func (k *Resolver) selectType() string {
+	if len(k.types) == 1 {
+		return k.types[0]
+	}
+	return k.query.Type
+}
+
 // dropDeletedTypes removes the forms of types that have only tombstones, if one type has values. It
 // is for reads only.
 func (k *Resolver) dropDeletedTypes(forms []form) []form {

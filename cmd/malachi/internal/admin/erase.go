@@ -48,7 +48,8 @@ cannot reach.`,
 	text := fl.String("key", "", "the key to erase")
 	encoded := fl.String("key-base64", "", "the key in base64, for a binary or empty key")
 	keyType := fl.String("key-type", "", "full `NAME` of the key's record or message, if several types have this key")
-	acceptUndecoded := fl.Bool("accept-undecoded", false, "erase even if the schemas of some keys are not available")
+	acceptUndecoded := fl.Bool("accept-undecoded", false,
+		"erase even if some keys, which may be this key, lack their schema or are spelled differently")
 	var retention time.Duration
 	fl.Var(flags.Duration(&retention, 0), "marker-retention",
 		"how long the tombstone stays, instead of the policy's tombstone_retention")
