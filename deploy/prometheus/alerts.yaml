@@ -209,6 +209,15 @@ groups:
         annotations:
           summary: "An erasure is incomplete after {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachierasureincomplete
+      - alert: MalachiErasureFailed
+        # The second term covers a search that has failed before its broker's first scrape.
+        expr: >-
+          sum by (malachi_cluster) (increase(malachi_erasure_failures_total[1h]) > 0
+          or (malachi_erasure_failures_total > 0 unless last_over_time(malachi_erasure_failures_total[1h] offset 1h)))
+        labels: {severity: warning}
+        annotations:
+          summary: "An erasure has failed, and may have left records of its key"
+          runbook: docs/alerts.md#malachierasurefailed
       - alert: MalachiDeletionHeld
         expr: max by (malachi_cluster) (last_over_time(malachi_retention_held_topics[90s])) > 0
         for: 5m

@@ -33,6 +33,7 @@ tests:
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '90000x120'}
+      - {series: 'malachi_erasure_failures_total{instance="a"}', values: '_x100 1x19'}
       - {series: 'malachi_retention_held_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_tier_oldest_drain_seconds{instance="a"}', values: '0x100 60+60x19'}
       - {series: 'malachi_transactions_oldest_commit_seconds{instance="a"}', values: '0x100 60+60x19'}
@@ -77,6 +78,7 @@ tests:
           - {labels: '{alertname="MalachiDiskFillsSoon"}', value: 1}
           - {labels: '{alertname="MalachiDiskFull"}', value: 1}
           - {labels: '{alertname="MalachiDrainStuck"}', value: 1}
+          - {labels: '{alertname="MalachiErasureFailed"}', value: 1}
           - {labels: '{alertname="MalachiErasureIncomplete"}', value: 1}
           - {labels: '{alertname="MalachiGroupBehind"}', value: 1}
           - {labels: '{alertname="MalachiGroupRecordsExpired"}', value: 1}
@@ -129,6 +131,7 @@ tests:
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '600x120'}
+      - {series: 'malachi_erasure_failures_total{instance="a"}', values: '0x10 1x109'}
       - {series: 'malachi_retention_held_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_tier_oldest_drain_seconds{instance="a"}', values: '0x100 60 120 0x17'}
       - {series: 'malachi_transactions_oldest_commit_seconds{instance="a"}', values: '30x120'}

@@ -4,7 +4,7 @@ import intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 
 // Compaction summarizes a broker's compaction passes and erasures.
 type Compaction struct {
-	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords int64
+	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords, FailedErasures int64
 
 	Backlog *intrav1.CompactionBacklog
 }
@@ -26,6 +26,8 @@ func (s *instrumentSet) addCompaction() {
 	s.addGauge("malachi.compaction.lag", "s",
 		"Longest time for which a topic that this broker coordinates has had enough new data for a compaction pass.",
 		func(l *snapshot) int64 { return l.compaction.Backlog.GetLagSeconds() })
+	s.addCounter("malachi.erasure.failures", "{erasure}", "Erasures that became FAILED, and must be repeated.",
+		func(l *snapshot) uint64 { return uint64(l.compaction.FailedErasures) })
 	s.addGauge("malachi.erasure.oldest_incomplete", "s",
 		"Age of the oldest incomplete erasure in the topics that this broker coordinates.",
 		func(l *snapshot) int64 { return l.compaction.Backlog.GetErasureSeconds() })

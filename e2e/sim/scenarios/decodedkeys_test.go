@@ -13,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/schemaclient"
@@ -188,7 +189,7 @@ func TestErasureSearchesForEncodingsInTheBackground(t *testing.T) {
 	inv.Covers(t, "INV-K6")
 	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
 		f.hideEncodedKey()
-		f.expect(0, "topic erase t --key anna --yes", "not erased yet")
+		call(f, f.Client.Compaction().EraseKey, &v1.EraseKeyRequest{Topic: topic, Key: text("anna")})
 		f.Running()[0].Restart()
 		f.expect(0, "topic describe t", "SEARCHING")
 		f.Cluster.Bucket.Heal()
@@ -209,17 +210,20 @@ func TestSearchOfAnErasureRemovesNoLaterValue(t *testing.T) {
 	inv.Covers(t, "INV-K6")
 	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
 		encoded := f.hideEncodedKey()
-		f.expect(0, "topic erase t --key anna --yes")
+		exitCode := make(chan int, 1)
+		go func() {
+			result := f.RunCommand(f.within(world.Patience), "topic", "erase", topic, "--key", "anna", "--yes")
+			exitCode <- result.ExitCode
+		}()
+		f.until("the erasure has started", func() bool { return len(f.getCompaction().GetErasures()) > 0 })
 		f.produceInOrder([]client.Record{{Key: encoded, Value: []byte("later")}})
+		f.Sleep(5 * time.Second) // so that the command sees the search
 		f.Cluster.Bucket.Heal()
-		var state v1.Erasure_State
-		f.until("the search has ended", func() bool {
-			state = f.getCompaction().GetErasures()[0].GetState()
-			return state != v1.Erasure_SEARCHING
-		})
-		if state != v1.Erasure_FAILED {
-			f.t.Errorf("the erasure is %v, want FAILED", state)
+		if code := <-exitCode; code != 7 {
+			f.t.Errorf("the command exits with %d, want 7", code)
 		}
+		f.expect(0, "topic describe t", "FAILED")
+		f.requireMetrics(`malachi_erasure_failures_total\S* 1`)
 		f.expect(0, "get t anna --decode", "later")
 		f.expect(0, "topic erase t --key anna --yes --wait", "is complete")
 		f.expect(3, "get t anna --decode")

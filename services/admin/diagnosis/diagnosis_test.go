@@ -247,6 +247,7 @@ func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 	leftOut := map[string]string{
 		"MalachiBackupOld":           "a policy can ask for it, and its other causes have their own checks",
 		"MalachiCompactionBehind":    "only Prometheus can tell it from the first pass over an old topic",
+		"MalachiErasureFailed":       "no broker knows whether the key was erased again, so the cause would not end",
 		"MalachiClusterDown":         "it is the state DOWN, which has other causes",
 		"MalachiBrokerMissing":       "only Prometheus can tell it from MalachiBrokerDown",
 		"MalachiStagingLarge":        "it is harmless unless a disk fills, which has its own checks",

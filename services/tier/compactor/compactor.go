@@ -133,7 +133,7 @@ type Deps struct {
 
 // Counters are totals since the start of the process.
 type Counters struct {
-	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords atomic.Int64
+	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords, FailedErasures atomic.Int64
 }
 
 // Service performs this broker's share of compaction and erasure.

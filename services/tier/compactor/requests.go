@@ -202,7 +202,7 @@ func (s *Service) GetActivity(ctx context.Context, req *intrav1.CompactedTopic) 
 	case running != nil && running.plan.topic.UID == t.UID:
 		out.Running, out.TotalBytes = true, running.totalBytes.Load()
 		out.DoneBytes = min(running.doneBytes.Load(), out.TotalBytes)
-	case running != nil && due.isDue():
+	case running != nil && (due.isDue() || len(t.Compaction.ListSearching()) > 0):
 		out.Waiting = "the broker is compacting another topic"
 	case due.policy.Compaction || due.markersDue || len(t.Compaction.Incomplete()) > 0:
 		out.Waiting = cmp.Or(s.findObstacle(t), wait, due.waiting)

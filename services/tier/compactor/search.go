@@ -55,6 +55,7 @@ func (s *Service) runSearches(ctx context.Context, cached *metadata.Topic) error
 		if hasEncodedKeys {
 			err := s.eraseOtherForms(ctx, t, &e)
 			if end.Failed = errors.Is(err, storage.ErrConflict); end.Failed {
+				s.Counters.FailedErasures.Add(1) // first, because a proposal can take effect despite an error
 				s.deps.Logger.WarnContext(ctx, "an erasure cannot remove other encodings of its key; repeat it",
 					"topic", t.Name, "erasure", e.ID, "error", err)
 			} else if err != nil {

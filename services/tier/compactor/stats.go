@@ -11,7 +11,7 @@ import (
 
 // Stats holds the values of Counters, and the backlog of the topics that this broker coordinates.
 type Stats struct {
-	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords int64
+	Passes, Failures, ReadBytes, WrittenBytes, RemovedRecords, FailedErasures int64
 
 	Backlog *intrav1.CompactionBacklog
 }
@@ -41,7 +41,8 @@ func (s *Service) Stats() Stats {
 	}
 	return Stats{
 		Passes: c.Passes.Load(), Failures: c.Failures.Load(), ReadBytes: c.ReadBytes.Load(),
-		WrittenBytes: c.WrittenBytes.Load(), RemovedRecords: c.RemovedRecords.Load(), Backlog: b,
+		WrittenBytes: c.WrittenBytes.Load(), RemovedRecords: c.RemovedRecords.Load(),
+		FailedErasures: c.FailedErasures.Load(), Backlog: b,
 	}
 }
 

@@ -37,9 +37,10 @@ erases exactly the given bytes, without a scan.
 
 In a mirror, the records that were copied so far are erased without a tombstone.
 
-The erasure continues if the command is interrupted. "malachi topic describe"
-shows when it is complete, when the tombstone expires, and which copies it
-cannot reach.`,
+The command waits until all encodings are found, and exits with 7 if it cannot
+erase them all. The erasure continues if the command is interrupted. "malachi
+topic describe" shows when it is complete, when the tombstone expires, and which
+copies it cannot reach.`,
 		Example:           "  malachi topic erase profiles --key user-42 --wait",
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
@@ -189,13 +190,17 @@ func (e *eraser) start(ctx context.Context, req *v1.EraseKeyRequest, yes bool) (
 	return started, err
 }
 
-// await reports the state of an erasure, and returns the topic's status with it.
+// await reports the state of an erasure, and returns the topic's status with it. It always waits
+// for the end of a search, which decides whether the erasure fails.
 func (e *eraser) await(
 	ctx context.Context, started *v1.EraseKeyResponse, wait bool,
 ) (*v1.GetCompactionResponse, error) {
+	if started.GetHasSearch() {
+		terminal.Say(e.std.Err, "searching the rest of the topic for other encodings of the key")
+	}
 	st, err := awaitCompaction(ctx, e.session, e.std,
 		&v1.GetCompactionRequest{Topic: e.topic, Uid: started.GetUid(), ErasureId: started.GetErasureId()},
-		func(st *v1.GetCompactionResponse) bool { return !wait || hasEnded(st) })
+		func(st *v1.GetCompactionResponse) bool { return hasEnded(st) || (!wait && !isSearching(st)) })
 	if err != nil {
 		return nil, err
 	}
@@ -226,8 +231,8 @@ func hasUnreachedBuckets(e *v1.Erasure) bool { return e.GetUnreachedBuckets() > 
 // every bucket.
 func checkReached(st *v1.GetCompactionResponse) error {
 	if slices.ContainsFunc(st.GetErasures(), hasFailed) {
-		return fmt.Errorf("%w: only the plain key is erased, and the topic also has keys with a schema: "+
-			"repeat the command", exit.ErrPartly)
+		return fmt.Errorf("%w: the erasure covers only the plain key, which may have records in other "+
+			"encodings: repeat the command", exit.ErrPartly)
 	}
 	if slices.ContainsFunc(st.GetErasures(), hasUnreachedBuckets) {
 		return fmt.Errorf("%w: a bucket that the topic may once have used could not be searched: see "+
@@ -237,6 +242,12 @@ func checkReached(st *v1.GetCompactionResponse) error {
 }
 
 func hasFailed(e *v1.Erasure) bool { return e.GetState() == v1.Erasure_FAILED }
+
+func isSearching(st *v1.GetCompactionResponse) bool {
+	return slices.ContainsFunc(st.GetErasures(), func(e *v1.Erasure) bool {
+		return e.GetState() == v1.Erasure_SEARCHING
+	})
+}
 
 func hasEnded(st *v1.GetCompactionResponse) bool {
 	return slices.ContainsFunc(st.GetErasures(), func(e *v1.Erasure) bool {
