@@ -87,21 +87,20 @@ func (k *Resolver) checkPlain(ctx context.Context, isBrief bool) (isPlain, isCer
 	switch {
 	case isEncoded || (err != nil && !isBrief):
 		return false, false, err
-	case err != nil: // the plain bytes could be another key's
-		value := k.findExactValue(ctx)
-		return value == nil || !value.isEncoded(), false, nil
+	case err != nil:
+		return !k.isTextEncoded(ctx), false, nil
 	}
 	k.describeText(ctx)
 	return true, true, nil
 }
 
-// findExactValue returns the newest value whose stored key is the key's text, or nil if a quick
-// lookup finds none.
-func (k *Resolver) findExactValue(ctx context.Context) *record {
+// isTextEncoded reports whether a quick lookup finds a value that has the key's text as its stored
+// key, and names a schema. That can be another key, which erasing the plain key would remove.
+func (k *Resolver) isTextEncoded(ctx context.Context) bool {
 	ctx, cancel := withProbeTimeout(ctx)
 	defer cancel()
-	found, _ := k.findValue(ctx, k.key.Text, func(*record) bool { return true })
-	return found
+	found, _ := k.findValue(ctx, k.key.Text, (*record).isEncoded)
+	return found != nil
 }
 
 // FindOtherForms completes a selection that NeedsSearch, whose plain key was erased at a time. It
