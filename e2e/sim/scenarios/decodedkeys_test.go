@@ -230,6 +230,21 @@ func TestSearchOfAnErasureRemovesNoLaterValue(t *testing.T) {
 	})
 }
 
+func TestSearchOfAnErasureHidesNoLaterPlainValue(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
+		f.hideEncodedKey()
+		call(f, f.Client.Compaction().EraseKey, &v1.EraseKeyRequest{Topic: topic, Key: text("anna")})
+		f.produceInOrder([]client.Record{{Key: []byte("anna"), Value: []byte("later")}})
+		f.Cluster.Bucket.Heal()
+		f.until("the search has ended", func() bool {
+			return f.getCompaction().GetErasures()[0].GetState() != v1.Erasure_SEARCHING
+		})
+		f.expect(0, "get t anna --decode", "later")
+		f.expect(0, "topic describe t", "FAILED")
+	})
+}
+
 func TestErasureThatARestoreWouldUndoIsNoSuccess(t *testing.T) {
 	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
 		f.createTopic(topic, 1, "")

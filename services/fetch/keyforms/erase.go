@@ -1,7 +1,6 @@
 package keyforms
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -108,7 +107,13 @@ func (k *Resolver) isTextEncoded(ctx context.Context) bool {
 // them now removes nothing else.
 func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.KeyForm, error) {
 	forms, err := k.findForms(ctx, false)
-	forms = slices.DeleteFunc(forms, func(f form) bool { return bytes.Equal(f.Key, k.key.Text) })
+	// Any value that follows the plain key's marker is later. The other forms' markers would follow
+	// it in turn, and delete it for readers that decode keys.
+	hasLaterValue := false
+	if i := findForm(forms, k.key.Text); i >= 0 {
+		hasLaterValue = len(forms) > 1 && !forms[i].Last.Tombstone
+		forms = slices.Delete(forms, i, i+1)
+	}
 	if err == nil {
 		err = k.checkExclusive(ctx, forms)
 	}
@@ -120,8 +125,8 @@ func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.
 	} else if err != nil {
 		return nil, err
 	}
-	if slices.ContainsFunc(forms, func(f form) bool { return f.valueTime.After(erased) }) {
-		return nil, fmt.Errorf("the key may have been written again in another encoding: %w", storage.ErrConflict)
+	if hasLaterValue || slices.ContainsFunc(forms, func(f form) bool { return f.valueTime.After(erased) }) {
+		return nil, fmt.Errorf("the key may have been written again: %w", storage.ErrConflict)
 	}
 	return formsToProto(forms), nil
 }

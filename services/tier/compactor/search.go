@@ -24,8 +24,8 @@ type Searcher interface {
 		ctx context.Context, t *metadata.Topic, onProgress func(*metadata.Range, storage.Offset) error,
 	) (hasEncodedKeys bool, _ error)
 	// FindOtherForms returns the other forms of the plain key in a marker. It fails with
-	// storage.ErrConflict if they may be incomplete, or have another key, or a value from after the
-	// marker's time.
+	// storage.ErrConflict if they may be incomplete, or have another key, or if the key has a value
+	// from after the marker.
 	FindOtherForms(ctx context.Context, t *metadata.Topic, marker compaction.Appended) ([]*v1.KeyForm, error)
 }
 
