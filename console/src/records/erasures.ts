@@ -15,8 +15,10 @@ export function useErasureStamp(topic: string, mayList: boolean): string {
     queryFn: ({ signal }) => compaction.getCompaction({ topic }, { signal }),
     enabled: mayList,
   });
-  const erased = data?.erasures.filter((e) => e.state !== Erasure_State.REWRITING) ?? [];
-  return erased.map((e) => e.id).join();
+  const pending = [Erasure_State.SEARCHING, Erasure_State.REWRITING];
+  const erased = data?.erasures.filter((e) => !pending.includes(e.state)) ?? [];
+  // A failed erasure keeps its state while it removes the plain key's records.
+  return erased.map((e) => `${String(e.id)} ${String(e.removedRecords)}`).join();
 }
 
 /** Leaves out the records that an erase marker in the list stands for. The list is newest first. */

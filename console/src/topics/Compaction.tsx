@@ -56,6 +56,7 @@ function Erasures({ status }: { status: GetCompactionResponse }): ReactNode {
             cell: (e) => (
               <Badge tone={e.state === Erasure_State.COMPLETE ? "good" : "warn"}>
                 {Erasure_State[e.state].toLowerCase()}
+                {e.state === Erasure_State.FAILED && ": erase the key again"}
               </Badge>
             ),
           },
