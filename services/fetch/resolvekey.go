@@ -52,8 +52,7 @@ func (s *Service) FindOtherForms(
 ) ([]*v1.KeyForm, error) {
 	var key []byte
 	var d batch.Decoder
-	r := t.Range(marker.Range)
-	err := s.ScanRange(ctx, t, r, marker.Offset, nil, func(data []byte, _ storage.End, _ bool) bool {
+	err := s.scanCurrent(ctx, t, marker.Range, marker.Offset, func(data []byte, _ storage.End, _ bool) bool {
 		_, _ = d.Open(data) // a damaged batch has no records
 		for rec := new(batch.Record); d.Next(rec); {
 			if d.Offset() == marker.Offset && rec.Tombstone {

@@ -60,13 +60,35 @@ func (s *Service) ScanRange(
 			o,
 			sink,
 		)
-		if errors.Is(err, errNotApplied) || (err == nil && at == previous) {
+		switch {
+		case errors.Is(err, errNotApplied):
 			err = pause.For(ctx, applyPollInterval)
-		} else if err == nil {
+		case err == nil && at == previous: // see scanCurrent
+			if err = pause.For(ctx, applyPollInterval); err == nil {
+				t, err = s.rereadTopic(ctx, t)
+			}
+		case err == nil:
 			err = ctx.Err()
 		}
 	}
 	return err
+}
+
+// scanCurrent is ScanRange for a caller whose metadata can be old. An open segment that has since
+// been sealed, and evicted or compacted, looks empty, because its primary no longer knows it.
+func (s *Service) scanCurrent(
+	ctx context.Context, t *metadata.Topic, id storage.RangeID, from storage.Offset,
+	visit func(data []byte, end storage.End, skipped bool) bool,
+) (err error) {
+	if r := t.Range(id); r != nil && r.Open != nil {
+		if t, err = s.rereadTopic(ctx, t); err != nil {
+			return err
+		}
+	}
+	if t.Range(id) == nil { // its records have expired
+		return nil
+	}
+	return s.ScanRange(ctx, t, t.Range(id), from, nil, visit)
 }
 
 // readScanEnd is readEnd within scanEndTimeout. It outlasts ctx, because an interrupted contact

@@ -80,7 +80,7 @@ func (k *keySource) surveyStep(ctx context.Context, r *metadata.Range) (hasEncod
 	ticket, limit := admission.From(ctx), k.scanned+surveyStepBytes
 	var d batch.Decoder
 	var stopped error
-	err := k.s.ScanRange(ctx, k.topic, r, k.s.plain.load(r), nil, func(data []byte, end storage.End, _ bool) bool {
+	err := k.s.scanCurrent(ctx, k.topic, r.ID, k.s.plain.load(r), func(data []byte, end storage.End, _ bool) bool {
 		_, _ = d.Open(data) // Err reports a failure
 		for rec := new(batch.Record); !hasEncodedKeys && d.Next(rec); {
 			_, isFramed := schema.ParseFrame(rec.Key, rec.Headers, schema.KeyHeader)
