@@ -59,6 +59,12 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 // errPolicyBlocksLevel marks a raise that only a change of a policy can make possible.
 var errPolicyBlocksLevel = errors.New("change the policy first")
 
+// AdoptRawBytesTime proposes root.AdoptRawBytesTime. Errors: storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
+func (c *Core) AdoptRawBytesTime(ctx context.Context, to storage.Time) error {
+	return c.applyRoot(ctx, &root.AdoptRawBytesTime{Time: to})
+}
+
 // raiseLevel needs the state from a linearizable read.
 func (c *Core) raiseLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	raise := &root.SetLevel{Expect: st.Level, To: to}

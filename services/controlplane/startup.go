@@ -91,9 +91,6 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 		Nonce:   nonce,
 		Brokers: c.initialBrokerCount(),
 	}
-	if found.Level >= storage.LevelConfluentBytes {
-		found.Time = c.now()
-	}
 	if c.cfg.Enforce {
 		if _, err := io.ReadFull(c.deps.Rand, found.AccessSecret[:]); err != nil {
 			return nil, fmt.Errorf("generate the token secret: %w", err)

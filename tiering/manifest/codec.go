@@ -35,6 +35,7 @@ const (
 	heldVersion        = 2 // of a cluster with held changes
 	limitsVersion      = 3 // of a cluster with changes of limits that compacted topics inherit
 	factorVersion      = 4 // of a cluster with a built-in replication factor
+	rawBytesVersion    = 5 // of a cluster at feature level 24 that can have older records
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -170,7 +171,7 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
 	newest := [...]uint16{
-		kindTopic: newestTopicVersion, kindCluster: factorVersion, kindGroups: transactionalGroupsVersion,
+		kindTopic: newestTopicVersion, kindCluster: rawBytesVersion, kindGroups: transactionalGroupsVersion,
 		kindSchemas: formatVersion, kindWatermark: formatVersion,
 	}[kind]
 	switch {
@@ -513,6 +514,7 @@ func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group 
 func clusterToProto(c *Cluster) *intrav1.ClusterManifest {
 	p := &intrav1.ClusterManifest{ClusterId: c.Cluster[:], Version: c.Version, Level: uint32(c.Level)}
 	p.BuiltInFactor = uint32(c.BuiltInFactor)
+	p.RawBytesTime = int64(c.RawBytesTime)
 	for i := range c.Policies {
 		pp := &intrav1.ManifestPolicy{
 			Name:    c.Policies[i].Name,
@@ -535,6 +537,7 @@ func clusterFromProto(p *intrav1.ClusterManifest) (*Cluster, error) {
 	d := &decoder{}
 	c := &Cluster{Cluster: d.id(p.ClusterId), Version: p.Version, Level: storage.Level(p.Level)}
 	c.BuiltInFactor = int(p.BuiltInFactor)
+	c.RawBytesTime = storage.Time(p.RawBytesTime)
 	for _, pp := range p.Policies {
 		pol := Policy{Name: pp.Name, Version: pp.Version, Held: pp.Held}
 		for _, sp := range pp.Settings {

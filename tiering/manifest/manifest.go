@@ -281,6 +281,8 @@ type Cluster struct {
 	Policies []Policy // by name
 	// BuiltInFactor is as in root.State.BuiltInFactor.
 	BuiltInFactor int
+	// RawBytesTime is as in root.State.RawBytesTime, but 0 below storage.LevelConfluentBytes.
+	RawBytesTime storage.Time
 }
 
 // Policy is a policy as it was set, by the names of its fields. A field that is not there is unset.
@@ -292,6 +294,9 @@ type Policy struct {
 }
 
 func (c *Cluster) formatVersion() uint16 {
+	if c.RawBytesTime != 0 {
+		return rawBytesVersion
+	}
 	if c.BuiltInFactor != 0 {
 		return factorVersion
 	}

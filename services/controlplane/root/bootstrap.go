@@ -23,8 +23,6 @@ type Found struct {
 	Brokers int
 	// AccessSecret, if set, makes the cluster enforce access control from its first request.
 	AccessSecret access.Secret
-	// Time must be 0 if Level is below storage.LevelConfluentBytes. Restored records are older.
-	Time storage.Time
 }
 
 func (c *Found) requiredLevel() storage.Level {
@@ -50,7 +48,6 @@ func (c *Found) encodeTo(p *intrav1.RootCommand) {
 		Nonce:        c.Nonce[:],
 		Brokers:      uint32(c.Brokers),
 		AccessSecret: c.AccessSecret.Bytes(),
-		Time:         int64(c.Time),
 	}}
 }
 
@@ -63,7 +60,6 @@ func (d *decoder) decodeFound(p *intrav1.Found) *Found {
 		Nonce:        metadata.Nonce(d.id(p.Nonce)),
 		Brokers:      int(p.Brokers),
 		AccessSecret: d.secret(p.AccessSecret),
-		Time:         storage.Time(p.Time),
 	}
 }
 
@@ -83,7 +79,6 @@ func (c *Found) apply(s *State) (*State, Result) {
 	}
 	empty := *s
 	empty.Level = c.Level
-	empty.rawBytesTime = c.Time
 	if c.Level >= storage.LevelDemand {
 		empty.bootstrapLevel = c.Level
 	}

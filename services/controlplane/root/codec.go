@@ -90,6 +90,8 @@ func (d *decoder) decodeBody(p *intrav1.RootCommand) Command {
 		return d.decodeFinishSplit(b.FinishSplit)
 	case *intrav1.RootCommand_ChangeAccess:
 		return d.decodeChangeAccess(b.ChangeAccess)
+	case *intrav1.RootCommand_AdoptRawBytesTime:
+		return &AdoptRawBytesTime{Time: storage.Time(b.AdoptRawBytesTime.Time)}
 	case *intrav1.RootCommand_RaiseFactor:
 		return &RaiseFactor{}
 	case *intrav1.RootCommand_SetSealingKey:

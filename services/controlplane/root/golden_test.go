@@ -125,6 +125,9 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level23-defaults.golden", goldenDefaultCommands())
 	golden(t, "testdata/level23-revocations.golden", goldenRevocationCommands())
 	golden(t, "testdata/level24-signouts.golden", goldenSignOutCommands())
+	golden(t, "testdata/level24-rawbytes.golden", []Command{
+		foundAt(24, 1), &AdoptRawBytesTime{Time: 5}, &AdoptRawBytesTime{Time: 6},
+	})
 }
 
 // golden checks a frozen log: the encoder must still write its commands, and its bytes must still

@@ -71,15 +71,6 @@ func (c *SetLevel) apply(s *State) (*State, Result) {
 	return next, Result{Outcome: OutcomeOK}
 }
 
-// RawBytesTime returns the append time from which a value of the Avro schema "bytes" has no length.
-// It is storage.Never below storage.LevelConfluentBytes.
-func (s *State) RawBytesTime() storage.Time {
-	if s.Level < storage.LevelConfluentBytes {
-		return storage.Never
-	}
-	return s.rawBytesTime
-}
-
 // raisesLevel reports whether c would raise the level of the cluster.
 func (s *State) raisesLevel(c *SetLevel) bool {
 	if !s.Bootstrapped() || s.Level != c.Expect || c.To <= c.Expect {

@@ -19,6 +19,10 @@ func (s *State) SetClaim(url string, c tiering.Claim) {
 // RaiseBuiltInFactor repeats a RaiseFactor that an unpublished state may have missed.
 func (s *State) RaiseBuiltInFactor(to int) { s.builtInFactor = max(s.builtInFactor, to) }
 
+// SetRawBytesTime repeats a SetLevel or an AdoptRawBytesTime that an unpublished state may have
+// missed.
+func (s *State) SetRawBytesTime(to storage.Time) { s.rawBytesTime = to }
+
 // Snapshot prepares a snapshot of an edited state.
 func (s *State) Snapshot() *Snapshot { return &Snapshot{s, s.Level} }
 

@@ -126,7 +126,7 @@ type State struct {
 	SealingKeys []access.SealingKey
 	// RestoredAccessVersion is the version of Access that RestoreUsers has produced, or 0.
 	RestoredAccessVersion uint64
-	// rawBytesTime is when the cluster reached storage.LevelConfluentBytes.
+	// rawBytesTime is 0 if no record is from below storage.LevelConfluentBytes. See RawBytesTime.
 	rawBytesTime storage.Time
 
 	policyNonces   []metadata.Nonce // of the newest changes, oldest first

@@ -189,6 +189,9 @@ func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluste
 		Level:         st.Level,
 		BuiltInFactor: st.BuiltInFactor(),
 	}
+	if st.Level >= storage.LevelConfluentBytes {
+		m.RawBytesTime = st.RawBytesTime()
+	}
 	for _, p := range st.Policies {
 		out := manifest.Policy{Name: p.Name, Version: p.Version, Held: p.Held()}
 		for _, t := range p.Settings.Texts() {

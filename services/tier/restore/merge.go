@@ -142,6 +142,7 @@ func (m *merger) mergeRoot() (*root.State, error) {
 	st.Level = m.level
 	if newer := m.newerPolicies(); newer != nil {
 		st.RaiseBuiltInFactor(m.cluster.BuiltInFactor) // the policies may be valid only with it
+		st.SetRawBytesTime(m.cluster.RawBytesTime)
 		st.Policies = nil
 		for _, p := range newer {
 			settings, err := parseSettings(p, nil)

@@ -74,6 +74,7 @@ func newSourcePolicies(m *manifest.Cluster) sourcePolicies {
 	}
 	state := &root.State{Level: m.Level}
 	state.RaiseBuiltInFactor(m.BuiltInFactor)
+	state.SetRawBytesTime(m.RawBytesTime)
 	state = state.WithUpdates(updates)
 	held := map[string][]*intrav1.HeldChange{}
 	for _, p := range all {

@@ -62,6 +62,10 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
+	rawBytes, err := s.compareRawBytes(ctx, url, cluster, want)
+	if err != nil {
+		return nil, err
+	}
 	if want.history, err = s.readHistory(ctx, url, cluster, want); err != nil {
 		return nil, err
 	}
@@ -83,7 +87,7 @@ func (s *Service) Plans(
 				r.AlreadyRestored, r.Kept = true, describeKeptAndHeld(local.state, t, r.Plan.Bytes, s.topics.Now())
 				return s.previewRepeat(planning, url, t, r, want)
 			}
-			if why := conflicts.explain(r); why != "" {
+			if why := cmp.Or(conflicts.explain(r), rawBytes.explain(r)); why != "" {
 				r.Plan, r.Why = nil, why
 				return nil
 			}

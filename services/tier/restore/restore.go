@@ -25,6 +25,7 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -62,6 +63,7 @@ type ControlPlane interface {
 	controlplane.TopicReader
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 	RestoreUsers(context.Context, root.RestoreUsers) error
+	AdoptRawBytesTime(context.Context, storage.Time) error
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroups(
 		ctx context.Context, topic, prefix, after string, limit int,
@@ -534,8 +536,17 @@ func (s *Service) Topic(
 	if err != nil {
 		return r, err
 	}
-	if why := conflicts.explain(&r); why != "" {
+	rawBytes, err := s.compareRawBytes(ctx, url, cluster, want)
+	if err != nil {
+		return r, err
+	}
+	if why := cmp.Or(conflicts.explain(&r), rawBytes.explain(&r)); why != "" {
 		return r, fmt.Errorf("%s: %w", why, storage.ErrConflict)
+	}
+	if rawBytes.adopt != 0 {
+		if err := s.deps.ControlPlane.AdoptRawBytesTime(ctx, rawBytes.adopt); err != nil {
+			return r, err
+		}
 	}
 	if err := s.restoreDependencies(ctx, url, cluster, &r); err != nil {
 		return r, err

@@ -214,6 +214,11 @@ func (w *World) PauseTiering(_ context.Context, paused bool) error {
 // RestoreUsers implements tier.ControlPlane.
 func (w *World) RestoreUsers(_ context.Context, c root.RestoreUsers) error { return w.try(&c) }
 
+// AdoptRawBytesTime implements restore.ControlPlane.
+func (w *World) AdoptRawBytesTime(_ context.Context, to storage.Time) error {
+	return w.try(&root.AdoptRawBytesTime{Time: to})
+}
+
 func (w *World) try(cmd root.Command) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -1582,6 +1582,8 @@ type ClusterManifest struct {
 	Policies []*ManifestPolicy `protobuf:"bytes,4,rep,name=policies,proto3" json:"policies,omitempty"`
 	// The replication factor that "default" inherits. Only in clusters founded at feature level 23 or later.
 	BuiltInFactor uint32 `protobuf:"varint,5,opt,name=built_in_factor,json=builtInFactor,proto3" json:"built_in_factor,omitempty"`
+	// As in RootSnapshot. From format version 5.
+	RawBytesTime  int64 `protobuf:"fixed64,6,opt,name=raw_bytes_time,json=rawBytesTime,proto3" json:"raw_bytes_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1647,6 +1649,13 @@ func (x *ClusterManifest) GetPolicies() []*ManifestPolicy {
 func (x *ClusterManifest) GetBuiltInFactor() uint32 {
 	if x != nil {
 		return x.BuiltInFactor
+	}
+	return 0
+}
+
+func (x *ClusterManifest) GetRawBytesTime() int64 {
+	if x != nil {
+		return x.RawBytesTime
 	}
 	return 0
 }
@@ -1954,14 +1963,15 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\btimeline\x18\x01 \x01(\x04R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\x04R\x03end\x12\x14\n" +
-	"\x05floor\x18\x04 \x01(\x04R\x05floor\"\xc9\x01\n" +
+	"\x05floor\x18\x04 \x01(\x04R\x05floor\"\xef\x01\n" +
 	"\x0fClusterManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05level\x18\x03 \x01(\rR\x05level\x12?\n" +
 	"\bpolicies\x18\x04 \x03(\v2#.malachi.internal.v1.ManifestPolicyR\bpolicies\x12&\n" +
-	"\x0fbuilt_in_factor\x18\x05 \x01(\rR\rbuiltInFactor\"\xb5\x01\n" +
+	"\x0fbuilt_in_factor\x18\x05 \x01(\rR\rbuiltInFactor\x12$\n" +
+	"\x0eraw_bytes_time\x18\x06 \x01(\x10R\frawBytesTime\"\xb5\x01\n" +
 	"\x0eManifestPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12@\n" +

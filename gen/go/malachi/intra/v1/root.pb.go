@@ -286,6 +286,7 @@ type RootCommand struct {
 	//	*RootCommand_SetSealingKey
 	//	*RootCommand_RestoreUsers
 	//	*RootCommand_RaiseFactor
+	//	*RootCommand_AdoptRawBytesTime
 	Body          isRootCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -542,6 +543,15 @@ func (x *RootCommand) GetRaiseFactor() *RaiseFactor {
 	return nil
 }
 
+func (x *RootCommand) GetAdoptRawBytesTime() *AdoptRawBytesTime {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_AdoptRawBytesTime); ok {
+			return x.AdoptRawBytesTime
+		}
+	}
+	return nil
+}
+
 type isRootCommand_Body interface {
 	isRootCommand_Body()
 }
@@ -639,6 +649,11 @@ type RootCommand_RaiseFactor struct {
 	RaiseFactor *RaiseFactor `protobuf:"bytes,33,opt,name=raise_factor,json=raiseFactor,proto3,oneof"`
 }
 
+type RootCommand_AdoptRawBytesTime struct {
+	// From level 24.
+	AdoptRawBytesTime *AdoptRawBytesTime `protobuf:"bytes,34,opt,name=adopt_raw_bytes_time,json=adoptRawBytesTime,proto3,oneof"`
+}
+
 func (*RootCommand_Found) isRootCommand_Body() {}
 
 func (*RootCommand_ConfirmVnode) isRootCommand_Body() {}
@@ -685,6 +700,8 @@ func (*RootCommand_RestoreUsers) isRootCommand_Body() {}
 
 func (*RootCommand_RaiseFactor) isRootCommand_Body() {}
 
+func (*RootCommand_AdoptRawBytesTime) isRootCommand_Body() {}
+
 // Bootstraps the cluster. It applies only once.
 type Found struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -696,9 +713,7 @@ type Found struct {
 	// Number of founders, which determines the initial replication factor. 0 means 1.
 	Brokers uint32 `protobuf:"varint,6,opt,name=brokers,proto3" json:"brokers,omitempty"`
 	// If set, the cluster enforces access control and signs tokens with this secret. Level 6.
-	AccessSecret []byte `protobuf:"bytes,7,opt,name=access_secret,json=accessSecret,proto3" json:"access_secret,omitempty"`
-	// From level 24.
-	Time          int64 `protobuf:"fixed64,8,opt,name=time,proto3" json:"time,omitempty"`
+	AccessSecret  []byte `protobuf:"bytes,7,opt,name=access_secret,json=accessSecret,proto3" json:"access_secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -780,13 +795,6 @@ func (x *Found) GetAccessSecret() []byte {
 		return x.AccessSecret
 	}
 	return nil
-}
-
-func (x *Found) GetTime() int64 {
-	if x != nil {
-		return x.Time
-	}
-	return 0
 }
 
 // Stops or resumes uploads, evictions and retention.
@@ -3095,7 +3103,7 @@ type RootSnapshot struct {
 	RestoredAccessVersion uint64 `protobuf:"varint,42,opt,name=restored_access_version,json=restoredAccessVersion,proto3" json:"restored_access_version,omitempty"`
 	// The replication factor that "default" inherits, or 0 if the cluster was created below level 23.
 	BuiltInFactor uint32 `protobuf:"varint,43,opt,name=built_in_factor,json=builtInFactor,proto3" json:"built_in_factor,omitempty"`
-	// When the cluster was created at level 24 or above, or reached it.
+	// When the cluster, or the source of its first restore, reached level 24 from a lower level.
 	RawBytesTime  int64 `protobuf:"fixed64,44,opt,name=raw_bytes_time,json=rawBytesTime,proto3" json:"raw_bytes_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3329,11 +3337,56 @@ func (*RaiseFactor) Descriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{32}
 }
 
+// Sets `raw_bytes_time` of the snapshot, unless it is set.
+type AdoptRawBytesTime struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Time          int64                  `protobuf:"fixed64,1,opt,name=time,proto3" json:"time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdoptRawBytesTime) Reset() {
+	*x = AdoptRawBytesTime{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdoptRawBytesTime) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdoptRawBytesTime) ProtoMessage() {}
+
+func (x *AdoptRawBytesTime) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdoptRawBytesTime.ProtoReflect.Descriptor instead.
+func (*AdoptRawBytesTime) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *AdoptRawBytesTime) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
-	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xaf\r\n" +
+	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\x8a\x0e\n" +
 	"\vRootCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x122\n" +
 	"\x05found\x18\x02 \x01(\v2\x1a.malachi.internal.v1.FoundH\x00R\x05found\x12H\n" +
@@ -3361,8 +3414,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\rchange_access\x18\x1e \x01(\v2!.malachi.internal.v1.ChangeAccessH\x00R\fchangeAccess\x12L\n" +
 	"\x0fset_sealing_key\x18\x1f \x01(\v2\".malachi.internal.v1.SetSealingKeyH\x00R\rsetSealingKey\x12H\n" +
 	"\rrestore_users\x18  \x01(\v2!.malachi.internal.v1.RestoreUsersH\x00R\frestoreUsers\x12E\n" +
-	"\fraise_factor\x18! \x01(\v2 .malachi.internal.v1.RaiseFactorH\x00R\vraiseFactorB\x06\n" +
-	"\x04body\"\xe4\x01\n" +
+	"\fraise_factor\x18! \x01(\v2 .malachi.internal.v1.RaiseFactorH\x00R\vraiseFactor\x12Y\n" +
+	"\x14adopt_raw_bytes_time\x18\" \x01(\v2&.malachi.internal.v1.AdoptRawBytesTimeH\x00R\x11adoptRawBytesTimeB\x06\n" +
+	"\x04body\"\xd0\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x16\n" +
@@ -3371,8 +3425,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\rcluster_level\x18\x04 \x01(\rR\fclusterLevel\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x18\n" +
 	"\abrokers\x18\x06 \x01(\rR\abrokers\x12#\n" +
-	"\raccess_secret\x18\a \x01(\fR\faccessSecret\x12\x12\n" +
-	"\x04time\x18\b \x01(\x10R\x04time\"M\n" +
+	"\raccess_secret\x18\a \x01(\fR\faccessSecret\"M\n" +
 	"\fPauseTiering\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\"\xa4\x01\n" +
@@ -3621,7 +3674,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0fbuilt_in_factor\x18+ \x01(\rR\rbuiltInFactor\x12$\n" +
 	"\x0eraw_bytes_time\x18, \x01(\x10R\frawBytesTimeJ\x04\b\t\x10\n" +
 	"\"\r\n" +
-	"\vRaiseFactor*h\n" +
+	"\vRaiseFactor\"'\n" +
+	"\x11AdoptRawBytesTime\x12\x12\n" +
+	"\x04time\x18\x01 \x01(\x10R\x04time*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15BROKER_STATE_DRAINING\x10\x01\x12 \n" +
@@ -3667,51 +3722,52 @@ func file_malachi_internal_v1_root_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_root_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_malachi_internal_v1_root_proto_goTypes = []any{
-	(BrokerState)(0),       // 0: malachi.internal.v1.BrokerState
-	(PolicyAcks)(0),        // 1: malachi.internal.v1.PolicyAcks
-	(PolicyPlacement)(0),   // 2: malachi.internal.v1.PolicyPlacement
-	(RootOutcome)(0),       // 3: malachi.internal.v1.RootOutcome
-	(*RootCommand)(nil),    // 4: malachi.internal.v1.RootCommand
-	(*Found)(nil),          // 5: malachi.internal.v1.Found
-	(*PauseTiering)(nil),   // 6: malachi.internal.v1.PauseTiering
-	(*ClaimBucket)(nil),    // 7: malachi.internal.v1.ClaimBucket
-	(*BucketClaim)(nil),    // 8: malachi.internal.v1.BucketClaim
-	(*MoveBucket)(nil),     // 9: malachi.internal.v1.MoveBucket
-	(*BucketRecord)(nil),   // 10: malachi.internal.v1.BucketRecord
-	(*ConfirmVnode)(nil),   // 11: malachi.internal.v1.ConfirmVnode
-	(*StartSplit)(nil),     // 12: malachi.internal.v1.StartSplit
-	(*CancelSplit)(nil),    // 13: malachi.internal.v1.CancelSplit
-	(*FinishSplit)(nil),    // 14: malachi.internal.v1.FinishSplit
-	(*SplitRecord)(nil),    // 15: malachi.internal.v1.SplitRecord
-	(*RegisterBroker)(nil), // 16: malachi.internal.v1.RegisterBroker
-	(*Address)(nil),        // 17: malachi.internal.v1.Address
-	(*RefreshBroker)(nil),  // 18: malachi.internal.v1.RefreshBroker
-	(*SetLevel)(nil),       // 19: malachi.internal.v1.SetLevel
-	(*AdmitBroker)(nil),    // 20: malachi.internal.v1.AdmitBroker
-	(*SetBrokerState)(nil), // 21: malachi.internal.v1.SetBrokerState
-	(*RemoveBroker)(nil),   // 22: malachi.internal.v1.RemoveBroker
-	(*GiveUpBrokers)(nil),  // 23: malachi.internal.v1.GiveUpBrokers
-	(*BrokerReady)(nil),    // 24: malachi.internal.v1.BrokerReady
-	(*RetireReplicas)(nil), // 25: malachi.internal.v1.RetireReplicas
-	(*UpdatePolicy)(nil),   // 26: malachi.internal.v1.UpdatePolicy
-	(*PolicyBound)(nil),    // 27: malachi.internal.v1.PolicyBound
-	(*DeletePolicy)(nil),   // 28: malachi.internal.v1.DeletePolicy
-	(*PolicyRecord)(nil),   // 29: malachi.internal.v1.PolicyRecord
-	(*HeldChange)(nil),     // 30: malachi.internal.v1.HeldChange
-	(*LimitChange)(nil),    // 31: malachi.internal.v1.LimitChange
-	(*RootResult)(nil),     // 32: malachi.internal.v1.RootResult
-	(*VnodeRecord)(nil),    // 33: malachi.internal.v1.VnodeRecord
-	(*BrokerRecord)(nil),   // 34: malachi.internal.v1.BrokerRecord
-	(*RootSnapshot)(nil),   // 35: malachi.internal.v1.RootSnapshot
-	(*RaiseFactor)(nil),    // 36: malachi.internal.v1.RaiseFactor
-	(*ChangeAccess)(nil),   // 37: malachi.internal.v1.ChangeAccess
-	(*SetSealingKey)(nil),  // 38: malachi.internal.v1.SetSealingKey
-	(*RestoreUsers)(nil),   // 39: malachi.internal.v1.RestoreUsers
-	(*HashArc)(nil),        // 40: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 41: malachi.internal.v1.Label
-	(*AccessRecord)(nil),   // 42: malachi.internal.v1.AccessRecord
+	(BrokerState)(0),          // 0: malachi.internal.v1.BrokerState
+	(PolicyAcks)(0),           // 1: malachi.internal.v1.PolicyAcks
+	(PolicyPlacement)(0),      // 2: malachi.internal.v1.PolicyPlacement
+	(RootOutcome)(0),          // 3: malachi.internal.v1.RootOutcome
+	(*RootCommand)(nil),       // 4: malachi.internal.v1.RootCommand
+	(*Found)(nil),             // 5: malachi.internal.v1.Found
+	(*PauseTiering)(nil),      // 6: malachi.internal.v1.PauseTiering
+	(*ClaimBucket)(nil),       // 7: malachi.internal.v1.ClaimBucket
+	(*BucketClaim)(nil),       // 8: malachi.internal.v1.BucketClaim
+	(*MoveBucket)(nil),        // 9: malachi.internal.v1.MoveBucket
+	(*BucketRecord)(nil),      // 10: malachi.internal.v1.BucketRecord
+	(*ConfirmVnode)(nil),      // 11: malachi.internal.v1.ConfirmVnode
+	(*StartSplit)(nil),        // 12: malachi.internal.v1.StartSplit
+	(*CancelSplit)(nil),       // 13: malachi.internal.v1.CancelSplit
+	(*FinishSplit)(nil),       // 14: malachi.internal.v1.FinishSplit
+	(*SplitRecord)(nil),       // 15: malachi.internal.v1.SplitRecord
+	(*RegisterBroker)(nil),    // 16: malachi.internal.v1.RegisterBroker
+	(*Address)(nil),           // 17: malachi.internal.v1.Address
+	(*RefreshBroker)(nil),     // 18: malachi.internal.v1.RefreshBroker
+	(*SetLevel)(nil),          // 19: malachi.internal.v1.SetLevel
+	(*AdmitBroker)(nil),       // 20: malachi.internal.v1.AdmitBroker
+	(*SetBrokerState)(nil),    // 21: malachi.internal.v1.SetBrokerState
+	(*RemoveBroker)(nil),      // 22: malachi.internal.v1.RemoveBroker
+	(*GiveUpBrokers)(nil),     // 23: malachi.internal.v1.GiveUpBrokers
+	(*BrokerReady)(nil),       // 24: malachi.internal.v1.BrokerReady
+	(*RetireReplicas)(nil),    // 25: malachi.internal.v1.RetireReplicas
+	(*UpdatePolicy)(nil),      // 26: malachi.internal.v1.UpdatePolicy
+	(*PolicyBound)(nil),       // 27: malachi.internal.v1.PolicyBound
+	(*DeletePolicy)(nil),      // 28: malachi.internal.v1.DeletePolicy
+	(*PolicyRecord)(nil),      // 29: malachi.internal.v1.PolicyRecord
+	(*HeldChange)(nil),        // 30: malachi.internal.v1.HeldChange
+	(*LimitChange)(nil),       // 31: malachi.internal.v1.LimitChange
+	(*RootResult)(nil),        // 32: malachi.internal.v1.RootResult
+	(*VnodeRecord)(nil),       // 33: malachi.internal.v1.VnodeRecord
+	(*BrokerRecord)(nil),      // 34: malachi.internal.v1.BrokerRecord
+	(*RootSnapshot)(nil),      // 35: malachi.internal.v1.RootSnapshot
+	(*RaiseFactor)(nil),       // 36: malachi.internal.v1.RaiseFactor
+	(*AdoptRawBytesTime)(nil), // 37: malachi.internal.v1.AdoptRawBytesTime
+	(*ChangeAccess)(nil),      // 38: malachi.internal.v1.ChangeAccess
+	(*SetSealingKey)(nil),     // 39: malachi.internal.v1.SetSealingKey
+	(*RestoreUsers)(nil),      // 40: malachi.internal.v1.RestoreUsers
+	(*HashArc)(nil),           // 41: malachi.internal.v1.HashArc
+	(*Label)(nil),             // 42: malachi.internal.v1.Label
+	(*AccessRecord)(nil),      // 43: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3733,51 +3789,52 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
-	37, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
-	38, // 20: malachi.internal.v1.RootCommand.set_sealing_key:type_name -> malachi.internal.v1.SetSealingKey
-	39, // 21: malachi.internal.v1.RootCommand.restore_users:type_name -> malachi.internal.v1.RestoreUsers
+	38, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
+	39, // 20: malachi.internal.v1.RootCommand.set_sealing_key:type_name -> malachi.internal.v1.SetSealingKey
+	40, // 21: malachi.internal.v1.RootCommand.restore_users:type_name -> malachi.internal.v1.RestoreUsers
 	36, // 22: malachi.internal.v1.RootCommand.raise_factor:type_name -> malachi.internal.v1.RaiseFactor
-	8,  // 23: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 24: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 25: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	40, // 26: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
-	17, // 27: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	41, // 28: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
-	17, // 29: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	41, // 30: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
-	0,  // 31: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
-	1,  // 32: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
-	2,  // 33: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
-	27, // 34: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 35: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 36: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 37: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 38: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 39: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 40: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
-	27, // 41: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
-	27, // 42: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
-	26, // 43: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	30, // 44: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
-	26, // 45: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
-	31, // 46: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
-	3,  // 47: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	40, // 48: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 49: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 50: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 51: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	41, // 52: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	33, // 53: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	34, // 54: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 55: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 56: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	42, // 57: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	38, // 58: malachi.internal.v1.RootSnapshot.sealing_keys:type_name -> malachi.internal.v1.SetSealingKey
-	59, // [59:59] is the sub-list for method output_type
-	59, // [59:59] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	37, // 23: malachi.internal.v1.RootCommand.adopt_raw_bytes_time:type_name -> malachi.internal.v1.AdoptRawBytesTime
+	8,  // 24: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 25: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 26: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
+	41, // 27: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	17, // 28: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
+	42, // 29: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	17, // 30: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
+	42, // 31: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	0,  // 32: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
+	1,  // 33: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
+	2,  // 34: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
+	27, // 35: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 36: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 37: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 38: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 39: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 40: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 41: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	27, // 42: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
+	27, // 43: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
+	26, // 44: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	30, // 45: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
+	26, // 46: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
+	31, // 47: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
+	3,  // 48: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	41, // 49: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 50: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 51: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 52: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	42, // 53: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	33, // 54: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	34, // 55: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 56: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 57: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	43, // 58: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	39, // 59: malachi.internal.v1.RootSnapshot.sealing_keys:type_name -> malachi.internal.v1.SetSealingKey
+	60, // [60:60] is the sub-list for method output_type
+	60, // [60:60] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3811,6 +3868,7 @@ func file_malachi_internal_v1_root_proto_init() {
 		(*RootCommand_SetSealingKey)(nil),
 		(*RootCommand_RestoreUsers)(nil),
 		(*RootCommand_RaiseFactor)(nil),
+		(*RootCommand_AdoptRawBytesTime)(nil),
 	}
 	file_malachi_internal_v1_root_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
@@ -3819,7 +3877,7 @@ func file_malachi_internal_v1_root_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_root_proto_rawDesc), len(file_malachi_internal_v1_root_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
