@@ -212,6 +212,9 @@ const (
 	// LevelElasticPatterns lets a Kafka consumer's pattern match elastic topics, so that the
 	// consumer fails instead of omitting them.
 	LevelElasticPatterns Level = 24
+	// LevelAcceptedMisfits lets keys count as moved if a user names a partitioner that they do not
+	// fit.
+	LevelAcceptedMisfits Level = 24
 	// LevelSignOut allows revoking a single token.
 	LevelSignOut Level = 24
 	// LevelErasureScans lets an erasure search a topic for the encodings of its key in the

@@ -60,7 +60,7 @@ func startCLI(f *fixture) sender {
 			"policy":      {"policy", "update", r.name, setting},
 			"bind":        {"topic", "bind", r.name, r.otherPolicy()},
 			"override":    {"topic", "override", r.name, r.argument},
-			"partitions":  {"topic", "update", r.name, "--kafka-partitions", r.argument, "--accept", "moved-keys"},
+			"partitions":  {"topic", "update", r.name, "--kafka-partitions", r.argument, "--accept", "all"},
 			"partitioner": {"topic", "update", r.name, "--partitioner", r.argument, "--accept", "moved-keys"},
 			"erase":       {"topic", "erase", r.name, "--key", r.argument},
 			"delete":      {"topic", "delete", r.name},
@@ -151,7 +151,9 @@ func describeResource(r request) (kind string, attributes map[string]any) {
 		}
 		return out
 	}
-	topic := map[string]any{"policy": r.name, "deletion_protection": r.isProtected, "accept": []string{"moved-keys"}}
+	topic := map[string]any{
+		"policy": r.name, "deletion_protection": r.isProtected, "accept": []string{"moved-keys", "changed-offsets"},
+	}
 	switch r.action {
 	case "default":
 		return "malachi_storage_policy", toValues("replication_factor=1 segment_max_age=1s " + r.argument)

@@ -143,7 +143,7 @@ func (f *fixture) policyChange(r request) *v1.PreviewPolicyRequest {
 // topicChange returns nil unless the request updates a topic.
 func (f *fixture) topicChange(r request) *v1.UpdateTopicRequest {
 	update := &v1.UpdateTopicRequest{
-		Name: r.name, ConfirmDeletion: r.consent == confirmed, Accept: []string{"moved-keys"},
+		Name: r.name, ConfirmDeletion: r.consent == confirmed, Accept: []string{"all"},
 	}
 	switch r.action {
 	case "bind":

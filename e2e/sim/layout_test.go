@@ -60,7 +60,9 @@ func (r *run) setPartitions(s step) string {
 		r.addPartitionsWithKafka(t.Name, int32(n))
 	case n == 0:
 		unfinished := call(r, r.client.Transactions().ListTransactions, &v1.ListTransactionsRequest{}).GetTransactions()
-		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, KafkaPartitions: new(int32(0))})
+		_, err := try(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{
+			Name: t.Name, KafkaPartitions: new(int32(0)), Accept: []string{"changed-offsets"},
+		})
 		r.must(t.CheckElastic(r.isRefused(err), len(unfinished)))
 		if err != nil {
 			return "a transaction is unfinished"

@@ -52,8 +52,6 @@ var scriptCommands = []struct {
 	{"topic override events retention.ms=60000", 2, ""},
 	{"topic override events retention.ms=60000 --yes", 0, "60000"},
 	{"topic override kept retention.ms=60000 --yes", 5, ""},
-	{"topic update events --kafka-partitions 4", 0, ""},
-	{"topic update events --partitioner murmur2", 0, ""},
 	{"topic update events --kafka-partitions 0", 2, ""},
 	{"topic update orders --ranges 2 --label team=shop", 0, "team=shop"},
 	{"topic update kept --deletion-protection=false", 0, ""},
@@ -140,8 +138,11 @@ func TestKeysDoNotMoveUncheckedWithMixedVersions(t *testing.T) {
 		}
 		run("topic create users --kafka-partitions 2")
 		run("produce users --key ann")
-		if code, all := run("topic update users --kafka-partitions 4"); code != 5 {
+		if code, all := run("topic update users --kafka-partitions 4 --yes"); code != 5 {
 			t.Errorf("the update exits with %d, want 5:\n%s", code, all)
+		}
+		if code, all := run("topic update users --kafka-partitions 0 --yes"); code != 5 {
+			t.Errorf("the conversion exits with %d, want 5:\n%s", code, all)
 		}
 	})
 }
@@ -168,7 +169,7 @@ resource "malachi_topic" "orders" {
 }
 resource "malachi_topic" "events" {
   name             = "events"
-  kafka_partitions = [2, 4][var.step]
+  kafka_partitions = 2
   overrides        = { "retention.ms" = [86400000, 172800000][var.step] }
 }
 resource "malachi_group" "billing" {

@@ -40,7 +40,8 @@ func checkPreviewed(previewed string, all []root.Reduction, incomplete bool) err
 		"than it showed: preview the change again: %w", storage.ErrConflict)
 }
 
-// checkKeysStay refuses an update that moves keys, unless the request accepts that.
+// checkKeysStay refuses an update that moves keys or changes offsets, unless the request accepts
+// that.
 func (s *Service) checkKeysStay(ctx context.Context, req *v1.UpdateTopicRequest, named *partition.Partitioner) error {
 	if req.KafkaPartitions == nil && named == nil {
 		return nil

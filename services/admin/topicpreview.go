@@ -8,6 +8,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/api/admission"
@@ -136,11 +137,18 @@ func (s *Service) listPartitionRisks(
 		return nil, err
 	}
 	if count == 0 && t.IsPinned() && req.KafkaPartitions != nil {
-		return []*v1.Risk{newRisk(v1.Risk_INVALIDATES_OFFSETS, true,
-			"topic %s would become elastic: its Kafka consumers will fail, and lose their offsets", t.Name)}, nil
+		risk := newRisk(v1.Risk_INVALIDATES_OFFSETS, true,
+			"topic %s would become elastic: its Kafka consumers will fail, and lose their offsets", t.Name)
+		if t.Partitions.Count > 0 && s.mayHaveRecords(ctx, t) { // an unfinished conversion has lost them already
+			risk.Accept = consent.ChangedOffsets
+		}
+		return []*v1.Risk{risk}, nil
 	}
 	isOpen := t.Partitions.Choice == partition.Open
-	mayMoveKeys := count > t.Partitions.Count || (named != nil && (isOpen || *named != t.Partitions.Partitioner))
+	// Naming a guess that keys contradict ends the refusal of the writes that would split a key.
+	isContradicted := t.Partitions.IsGuessed() && t.Partitions.HasMisplacedKeys()
+	mayMoveKeys := count > t.Partitions.Count ||
+		(named != nil && (isOpen || isContradicted || *named != t.Partitions.Partitioner))
 	if count < 2 || !mayMoveKeys || !s.mayHaveRecords(ctx, t) {
 		return nil, nil
 	}

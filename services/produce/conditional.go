@@ -142,7 +142,8 @@ func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *
 		return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
 			"a conditional append needs a key that has one place, but partition %d holds this key, and the "+
 				"partitioner of topic %s (%s) chooses partition %d: set the partitioner of the other writers with "+
-				"`malachi topic update %[2]s --partitioner NAME`, or delete the key with a tombstone first",
+				"`malachi topic update %[2]s --partitioner NAME --accept moved-keys`, or delete the key with a "+
+				"tombstone first",
 			others[0], t.Name, t.Partitions.Partitioner, t.Partitions.HomeOf(cond.key))
 	}
 	return nil

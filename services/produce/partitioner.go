@@ -107,7 +107,7 @@ func (r *Request) doubtRefusal(t *metadata.Topic, err error) error {
 	return failure
 }
 
-// checkAgreement refuses a value if a partitioner that nobody has chosen would separate it from the
+// checkAgreement refuses a value if a partitioner that nobody has chosen could separate it from the
 // key's present value. Otherwise it returns a warning if the topic's writers disagree, or "".
 func (s *Service) checkAgreement(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, list func() placedKeys,
@@ -122,22 +122,27 @@ func (s *Service) checkAgreement(
 	if !t.Partitions.IsGuessed() { // a user has accepted the risk by naming the partitioner
 		return s.describeMisplaced(t), nil
 	}
+	var keys [][]byte
+	for key, deletes := range list() {
+		if !deletes { // a tombstone removes the value in the other partition
+			keys = append(keys, []byte(key))
+		}
+	}
+	if len(keys) == 0 {
+		return s.describeMisplaced(t), nil
+	}
 	var found holders.Found
 	s.holders.SpendOnCheck(t, func(q holders.Query) {
-		for key, deletes := range list() {
-			if !deletes { // a tombstone removes the value in the other partition
-				q.Keys = append(q.Keys, []byte(key))
-			}
-		}
+		q.Keys = keys
 		q.Owner = ticket.Owner()
 		limited, cancel := context.WithTimeout(ctx, q.Limit)
 		defer cancel()
-		found, _ = s.findHolders(limited, t, q) // only a value that was found refuses a write
+		found, _ = s.findHolders(limited, t, q) // after an error, it is incomplete
 	})
 	ticket.Charge(found.Scanned)
 	for _, key := range slices.Sorted(maps.Keys(found.Keys)) {
 		if others := found.Keys[key].Unordered(); len(others) > 0 {
-			s.holders.RefundChecks(t) // or a repeated request would get through
+			s.holders.RefundChecks(t) // so that a repeated request gets the same error
 			s.warn(ctx, t, s.describeMisplaced(t))
 			return "", rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
 				"partition %d of topic %s has a value of a key that the topic's partitioner puts into partition %d, "+
@@ -146,7 +151,11 @@ func (s *Service) checkAgreement(
 		}
 	}
 	if !found.Complete {
-		return s.describeMisplaced(t) + "; the search for this write's keys in other partitions did not finish", nil
+		// The time for searches is renewed, so a retry can succeed.
+		s.warn(ctx, t, s.describeMisplaced(t))
+		return "", rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": t.Name},
+			"the search for this write's keys in other partitions did not finish: retry, or name %s if the "+
+				"writers share no keys; %s", t.Partitions.Partitioner, s.describeMisplaced(t))
 	}
 	return s.describeMisplaced(t), nil
 }

@@ -12,6 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -98,6 +99,7 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 type endlessTopic struct {
 	inHistory      bool // its elastic range is endless, instead of its active ones
 	damaged, named bool
+	writesValue    bool // instead of a tombstone, while the topic is marked
 }
 
 // deleteKey deletes a key of partition 1, and returns the number of batches that this has appended.
@@ -110,6 +112,9 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 				Name: "t", UID: topicUID, Nonce: w.nonce(), ExpectVersion: w.view().TopicByUID(topicUID).MetaVersion,
 				Partitioner: new(partition.XXHash), Choice: partition.Chosen,
 			})
+		}
+		if e.writesValue {
+			w.must(&metadata.AddMisfits{Name: "t", UID: topicUID, Partitions: 2, Misfits: 1 << partition.XXHash})
 		}
 		key, other := w.keyIn(1), "other"
 		for (partition.Topic{Count: 2}).HomeOf([]byte(other)) != 1 {
@@ -133,10 +138,17 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 				return ctx.Err()
 			},
 		})
-		tombstone := &v1.Record{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}, Tombstone: true}
-		res, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{tombstone}})
+		record := &v1.Record{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}, Tombstone: !e.writesValue}
+		res, err = s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{record}})
 	})
 	return appended, res, err
+}
+
+func TestUnfinishedSearchSplitsNoKeyUnderAGuessedPartitioner(t *testing.T) {
+	n, _, err := endlessTopic{writesValue: true}.deleteKey(t)
+	if err == nil || !rpc.Retryable(err) || n > 0 {
+		t.Errorf("%d batches were appended: %v; want none, and a retryable error", n, err)
+	}
 }
 
 func TestUnfinishedSearchLeavesNoKeyBehind(t *testing.T) {

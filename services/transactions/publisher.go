@@ -215,8 +215,8 @@ func (p *publisher) findTopic(ctx context.Context, o transaction.Output) (*metad
 		return nil, err
 	}
 	if int(o.Partition) >= t.Partitions.Count {
-		return nil, fmt.Errorf("it has no partition %d: run `malachi topic update %s --kafka-partitions %d`",
-			o.Partition, t.Name, o.Partition+1)
+		return nil, fmt.Errorf("it has no partition %d: run "+
+			"`malachi topic update %s --kafka-partitions %d --accept moved-keys`", o.Partition, t.Name, o.Partition+1)
 	}
 	return t, p.s.EnsureRole(ctx, t, topicconfig.Output)
 }

@@ -3,6 +3,8 @@ package provider
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/consent"
@@ -11,8 +13,9 @@ import (
 // validateRisk checks an element of the attribute accept. It refuses "all", because a configuration
 // would then accept the risks of future versions too.
 func validateRisk(word string) error {
-	if word != consent.MovedKeys && word != consent.UnreadErasures {
-		return fmt.Errorf("cannot accept %.40q: want %s or %s", word, consent.MovedKeys, consent.UnreadErasures)
+	words := []string{consent.MovedKeys, consent.ChangedOffsets, consent.UnreadErasures}
+	if !slices.Contains(words, word) {
+		return fmt.Errorf("cannot accept %.40q: want one of %s", word, strings.Join(words, ", "))
 	}
 	return nil
 }
@@ -33,7 +36,8 @@ func (c *cluster) checkAccepted(ctx context.Context, accept []string, risks []*v
 		if word := risk.GetAccept(); word != "" && !consent.Allows(accept, word) {
 			return fmt.Errorf("%s. To proceed anyway, apply accept = [%q] in the topic", risk.GetText(), word)
 		}
-		if risk.GetKind() == v1.Risk_MOVES_KEYS { // an older broker names the risk without its word
+		// An older broker names these risks without their words.
+		if risk.GetKind() == v1.Risk_MOVES_KEYS || risk.GetKind() == v1.Risk_INVALIDATES_OFFSETS {
 			_, err := callWithRetry(ctx, c, callTimeout, "update topic",
 				func(ctx context.Context) (struct{}, error) { return struct{}{}, c.CheckConsent(ctx) })
 			if err != nil {

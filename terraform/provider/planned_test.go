@@ -135,7 +135,7 @@ func TestPartitionerIsChangedOnlyWithConsent(t *testing.T) {
 		return strings.Replace(orders("xxhash"), "  partitioner", accept+"  partitioner", 1)
 	}
 	w.configure(accepting("all"))
-	w.wants(w.plan(failed), "want moved-keys or unread-erasures")
+	w.wants(w.plan(failed), "want one of moved-keys")
 	w.wants(w.apply(accepting("moved-keys")), "while their keys move")
 	w.plan(0)
 	w.configure(orders("java"))
@@ -270,5 +270,7 @@ resource "malachi_topic" "ledger" {
 	w.wants(w.plan(changes), "with the plan's other changes", named)
 	w.wants(w.apply(fmt.Sprintf(hcl, `"7d"`, "null", "events", true)), "The deletion is held for a day")
 	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", false))
-	w.wants(w.plan(changes), named)
+	if out := w.plan(changes); strings.Contains(out, named) {
+		t.Errorf("a warning for removing the protection, which does not end the hold:\n%s", out)
+	}
 }

@@ -109,8 +109,8 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			},
 			"accept": schema.SetAttribute{
 				Optional: true, ElementType: types.StringType, Validators: []validator.Set{rule(validateRisk)},
-				Description: "The [risks](consent.md) that changes of this topic may take: `moved-keys` or " +
-					"`unread-erasures`. A deletion uses the value that was last applied.",
+				Description: "The [risks](consent.md) that changes of this topic may take: `moved-keys`, " +
+					"`changed-offsets` or `unread-erasures`. A deletion uses the value that was last applied.",
 			},
 			"uid": schema.StringAttribute{
 				Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated.",

@@ -52,6 +52,11 @@ func TestKeysMoveOnlyWithConsent(t *testing.T) {
 		f.expect(5, "topic update t --partitioner crc32", "--accept moved-keys")
 		f.expect(0, "topic update t --partitioner murmur2")
 		f.expect(0, "topic update t --partitioner crc32 --accept all")
+
+		_, err = f.admin().UpdateTopic(f.ctx, &v1.UpdateTopicRequest{Name: topic, KafkaPartitions: new(int32(0))})
+		f.requireReason(err, v1.Reason_CONSENT_REQUIRED)
+		f.requirePartitions(topic, 2)
+		f.expect(0, "topic update t --kafka-partitions 0 --accept changed-offsets")
 	})
 }
 

@@ -133,5 +133,8 @@ func TestKeysThatHaveLeftNoMarkAreExamined(t *testing.T) {
 		if err := put("k"); err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
 			f.t.Errorf("got %v, want a conflict", err)
 		}
+		f.expect(5, "topic update t --partitioner murmur2", "--accept moved-keys")
+		f.expect(0, "topic update t --partitioner murmur2 --accept moved-keys")
+		f.must(put("k"))
 	})
 }

@@ -14,6 +14,8 @@ import (
 // The words of the list `accept`. They are a stable interface, and docs/reference/consent.md
 // describes each.
 const (
+	// ChangedOffsets lets the records of a topic lose their Kafka offsets.
+	ChangedOffsets = "changed-offsets"
 	// MovedKeys lets keys move to other Kafka partitions than their earlier records.
 	MovedKeys = "moved-keys"
 	// OlderValues lets a mirror's late records replace newer values of their keys.
@@ -25,7 +27,7 @@ const (
 )
 
 // Words returns everything that a request can accept.
-func Words() []string { return []string{MovedKeys, OlderValues, UnreadErasures, All} }
+func Words() []string { return []string{MovedKeys, ChangedOffsets, OlderValues, UnreadErasures, All} }
 
 // Need is a risk of a request.
 type Need struct {

@@ -36,12 +36,14 @@ func (t Topic) FindFitting() (_ Partitioner, found bool) {
 // DescribeMisplaced says what misplaced keys mean for a topic, and which partitioner to name.
 func (t Topic) DescribeMisplaced(name string) string {
 	advice := fmt.Sprintf("no partitioner fits all of its writers, so give them the same one, and name it with "+
-		"`malachi topic update %s --partitioner NAME`", name)
+		"`malachi topic update %s --partitioner NAME --accept moved-keys`", name)
 	if p, found := t.FindFitting(); found && p != t.Partitioner {
-		advice = fmt.Sprintf("%s fits those keys, so run `malachi topic update %s --partitioner %[1]s`", p, name)
+		advice = fmt.Sprintf("%s fits those keys, so run "+
+			"`malachi topic update %s --partitioner %[1]s --accept moved-keys`", p, name)
 	} else if found {
 		advice = fmt.Sprintf("name the partitioner of its Kafka producers with `malachi topic update %s "+
-			"--partitioner NAME`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for sarama", name)
+			"--partitioner NAME --accept moved-keys`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for "+
+			"sarama", name)
 	}
 	return fmt.Sprintf("topic %s has keys in other partitions than its partitioner (%s) chooses, so consumers can "+
 		"read the records of a key out of order: %s", name, t.Partitioner, advice)

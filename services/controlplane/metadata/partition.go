@@ -110,11 +110,14 @@ func (t *Topic) LastResizeSeal() (last storage.Time) {
 }
 
 // setPartitioner applies the partitioner of an update to an unpublished topic.
-func (t *Topic) setPartitioner(c *UpdateTopic) {
+func (t *Topic) setPartitioner(c *UpdateTopic, level storage.Level) {
 	p := &t.Partitions
-	if *c.Partitioner != p.Partitioner {
+	// Accepted keys stay outside their homes, so they must count as moved once the mark is cleared.
+	acceptsMisfits := c.Choice == partition.Chosen && p.Misfits.Has(*c.Partitioner) &&
+		level >= storage.LevelAcceptedMisfits
+	if *c.Partitioner != p.Partitioner || acceptsMisfits {
 		hasPlacedKeys := p.Count > 1 && t.segments > 0 && p.Choice != partition.Open
-		p.PartitionerChanged = p.PartitionerChanged || hasPlacedKeys
+		p.PartitionerChanged = p.PartitionerChanged || hasPlacedKeys || acceptsMisfits
 		p.Partitioner = *c.Partitioner
 		if p.Epoch > 0 { // otherwise no partitioner has placed anything
 			p.PartitionerTime = dateChange(p.PartitionerTime, c.Time)

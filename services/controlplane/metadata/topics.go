@@ -292,7 +292,7 @@ func (c *UpdateTopic) apply(s *state) Result {
 	next := c.ApplyTo(t)
 	next.MetaVersion++
 	if c.Partitioner != nil {
-		next.setPartitioner(c)
+		next.setPartitioner(c, s.level)
 	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
 	if n, limit := len(next.updates), s.rules().rememberedUpdates; n > limit {

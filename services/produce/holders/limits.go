@@ -10,7 +10,7 @@ import (
 
 const (
 	// checkBudget is how long a broker searches for the values of a topic in each budgetInterval.
-	// Writers that share a topic but no keys are correct, and must stay fast.
+	// It keeps one topic with disagreeing writers from slowing down the others.
 	checkBudget    = time.Second
 	budgetInterval = time.Minute
 	logInterval    = 10 * time.Minute

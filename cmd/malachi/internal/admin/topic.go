@@ -266,7 +266,7 @@ resume it.
 
 --kafka-partitions converts the topic so that Kafka consumers can read it, or
 adds partitions. A value of 0 makes the topic elastic again. That invalidates
-all Kafka offsets, and needs confirmation or --yes.
+all Kafka offsets, so a topic with records needs --accept changed-offsets.
 
 --partitioner makes Malachi's writers choose the same partition for a key as the
 topic's Kafka producers do.
@@ -282,7 +282,7 @@ Existing records stay in their partitions. A topic with records therefore needs
 	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
 	fl.Var(flags.Count(&partitions, 0), "kafka-partitions", "new number of Kafka partitions, 1 to 2048; 0 for none")
 	partitioner := addPartitionerFlag(cmd)
-	flags.Accept(cmd, &accept, consent.MovedKeys)
+	flags.Accept(cmd, &accept, consent.MovedKeys, consent.ChangedOffsets)
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
@@ -361,14 +361,22 @@ func confirmTopicUpdate(r *review, s *session.Session, req *v1.UpdateTopicReques
 	if err != nil {
 		return err
 	}
-	// An older broker names this risk, but would not refuse the change.
-	if slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool { return r.GetKind() == v1.Risk_MOVES_KEYS }) {
+	if _, err := r.confirm(previewed); err != nil {
+		return err
+	}
+	// The broker's refusal shows the other risks that have a word.
+	reportRisks(r.std, slices.DeleteFunc(slices.Clone(previewed.GetRisks()), func(risk *v1.Risk) bool {
+		return risk.GetAccept() == "" || !consent.Allows(req.GetAccept(), risk.GetAccept())
+	}))
+	// An older broker names these risks, but would not refuse the change.
+	if slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool {
+		return r.GetKind() == v1.Risk_MOVES_KEYS || r.GetKind() == v1.Risk_INVALIDATES_OFFSETS
+	}) {
 		if err := s.CheckConsent(r.cmd.Context()); err != nil {
 			return exit.Failed(r.cmd.Context(), s.Server, "update topic", err)
 		}
 	}
-	_, err = r.confirm(previewed)
-	return err
+	return nil
 }
 
 // describeResize summarizes the splits and merges of an update.

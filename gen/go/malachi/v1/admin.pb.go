@@ -830,7 +830,7 @@ type CreateTopicRequest struct {
 	// `retention_max_age` = `7d`, and are stored as Kafka's.
 	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-	// keys of Kafka producers, or `murmur2` if they have written none.
+	// keys of Kafka producers: `murmur2` if there are none, and `xxhash` if none fits.
 	Partitioner string `protobuf:"bytes,10,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// The lowest Kafka offset, below 2^53, for a topic that replaces a lost one. Consumers with a
 	// lower offset continue at its first record.
@@ -2401,7 +2401,7 @@ type UpdateTopicRequest struct {
 	// Ends the topic's `legacy_behaviors`.
 	Upgrade bool `protobuf:"varint,25,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	// The risks that the caller accepts. A topic with records needs `moved-keys` to get more
-	// partitions than one, or another partitioner.
+	// partitions than one, or another partitioner, and `changed-offsets` to become elastic.
 	Accept []string `protobuf:"bytes,26,rep,name=accept,proto3" json:"accept,omitempty"`
 	// The `digest` of the preview that the caller has seen. If it is set, the request fails with
 	// CONFLICT unless the topic keeps less in just the way that the preview showed.

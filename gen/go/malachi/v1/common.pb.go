@@ -484,13 +484,13 @@ const (
 	KeyProblem_KIND_UNSPECIFIED KeyProblem_Kind = 0
 	// The caller's token can read only some keys.
 	KeyProblem_LIMITED KeyProblem_Kind = 2
-	// Some keys name a schema that is not available, and may be this key.
+	// Some keys may be this key: their schema is not available, or spells keys differently.
 	KeyProblem_UNDECODED KeyProblem_Kind = 4
 	// Keys of several types have this value. `key_type` chooses one.
 	KeyProblem_SEVERAL_TYPES KeyProblem_Kind = 5
 	// Another key is stored as the same bytes.
 	KeyProblem_SHARED_BYTES KeyProblem_Kind = 6
-	// The key does not fit a schema, or that schema can spell it differently.
+	// The key does not fit a schema.
 	KeyProblem_MISFIT KeyProblem_Kind = 7
 	// The topic has no record with this key.
 	KeyProblem_ABSENT KeyProblem_Kind = 8

@@ -35,9 +35,9 @@ const (
 	Erasure_COMPLETE Erasure_State = 3
 	// The topic is being searched for other encodings of the key, before it is rewritten.
 	Erasure_SEARCHING Erasure_State = 4
-	// The plain key is erased, but the search has found records that may have the key in another
-	// encoding, and that it could not erase safely. Repeat the call, which erases them or says why
-	// it cannot.
+	// The erasure covers only the plain key. The search has found records that may have the key in
+	// another encoding, and that it could not erase safely. Repeat the call, which erases them or
+	// says why it cannot.
 	Erasure_FAILED Erasure_State = 5
 )
 
@@ -259,7 +259,8 @@ type EraseKeyRequest struct {
 	DecodedKey *Payload `protobuf:"bytes,6,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
 	// With `decoded_key`: the full name of the key's record or message, if several types have it.
 	KeyType string `protobuf:"bytes,7,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
-	// With `decoded_key`: erase even if the schemas of some keys are not available.
+	// With `decoded_key`: erase even if some keys that may be this key lack their schema, or are
+	// spelled differently.
 	AcceptUndecoded bool `protobuf:"varint,9,opt,name=accept_undecoded,json=acceptUndecoded,proto3" json:"accept_undecoded,omitempty"`
 	// How long the tombstone stays after the records are removed, instead of the policy's
 	// `tombstone_retention`. The default is a week while no policy or override sets a retention for

@@ -487,7 +487,7 @@ class CreateTopicRequest(Message[_CreateTopicRequestFields]):
             ```
         partitioner:
             With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-            keys of Kafka producers, or `murmur2` if they have written none.
+            keys of Kafka producers: `murmur2` if there are none, and `xxhash` if none fits.
 
             ```proto
             string partitioner = 10;
@@ -1713,7 +1713,7 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
             ```
         accept:
             The risks that the caller accepts. A topic with records needs `moved-keys` to get more
-            partitions than one, or another partitioner.
+            partitions than one, or another partitioner, and `changed-offsets` to become elastic.
 
             ```proto
             repeated string accept = 26;

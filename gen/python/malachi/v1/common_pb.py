@@ -562,7 +562,7 @@ class KeyProblem(Message[_KeyProblemFields]):
                 LIMITED = 2
                 ```
             UNDECODED:
-                Some keys name a schema that is not available, and may be this key.
+                Some keys may be this key: their schema is not available, or spells keys differently.
 
                 ```proto
                 UNDECODED = 4
@@ -580,7 +580,7 @@ class KeyProblem(Message[_KeyProblemFields]):
                 SHARED_BYTES = 6
                 ```
             MISFIT:
-                The key does not fit a schema, or that schema can spell it differently.
+                The key does not fit a schema.
 
                 ```proto
                 MISFIT = 7

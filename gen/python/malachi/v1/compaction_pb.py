@@ -142,7 +142,8 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             string key_type = 7;
             ```
         accept_undecoded:
-            With `decoded_key`: erase even if the schemas of some keys are not available.
+            With `decoded_key`: erase even if some keys that may be this key lack their schema, or are
+            spelled differently.
 
             ```proto
             bool accept_undecoded = 9;
@@ -582,9 +583,9 @@ class Erasure(Message[_ErasureFields]):
                 SEARCHING = 4
                 ```
             FAILED:
-                The plain key is erased, but the search has found records that may have the key in another
-                encoding, and that it could not erase safely. Repeat the call, which erases them or says why
-                it cannot.
+                The erasure covers only the plain key. The search has found records that may have the key in
+                another encoding, and that it could not erase safely. Repeat the call, which erases them or
+                says why it cannot.
 
                 ```proto
                 FAILED = 5

@@ -426,7 +426,7 @@ export type CreateTopicRequest = Message<"malachi.v1.CreateTopicRequest"> & {
 
   /**
    * With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
-   * keys of Kafka producers, or `murmur2` if they have written none.
+   * keys of Kafka producers: `murmur2` if there are none, and `xxhash` if none fits.
    *
    * @generated from field: string partitioner = 10;
    */
@@ -1359,7 +1359,7 @@ export type UpdateTopicRequest = Message<"malachi.v1.UpdateTopicRequest"> & {
 
   /**
    * The risks that the caller accepts. A topic with records needs `moved-keys` to get more
-   * partitions than one, or another partitioner.
+   * partitions than one, or another partitioner, and `changed-offsets` to become elastic.
    *
    * @generated from field: repeated string accept = 26;
    */

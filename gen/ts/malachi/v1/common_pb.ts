@@ -461,7 +461,7 @@ export enum KeyProblem_Kind {
   LIMITED = 2,
 
   /**
-   * Some keys name a schema that is not available, and may be this key.
+   * Some keys may be this key: their schema is not available, or spells keys differently.
    *
    * @generated from enum value: UNDECODED = 4;
    */
@@ -482,7 +482,7 @@ export enum KeyProblem_Kind {
   SHARED_BYTES = 6,
 
   /**
-   * The key does not fit a schema, or that schema can spell it differently.
+   * The key does not fit a schema.
    *
    * @generated from enum value: MISFIT = 7;
    */

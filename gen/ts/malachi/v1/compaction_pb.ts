@@ -113,7 +113,8 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
   keyType: string;
 
   /**
-   * With `decoded_key`: erase even if the schemas of some keys are not available.
+   * With `decoded_key`: erase even if some keys that may be this key lack their schema, or are
+   * spelled differently.
    *
    * @generated from field: bool accept_undecoded = 9;
    */
@@ -453,9 +454,9 @@ export enum Erasure_State {
   SEARCHING = 4,
 
   /**
-   * The plain key is erased, but the search has found records that may have the key in another
-   * encoding, and that it could not erase safely. Repeat the call, which erases them or says why
-   * it cannot.
+   * The erasure covers only the plain key. The search has found records that may have the key in
+   * another encoding, and that it could not erase safely. Repeat the call, which erases them or
+   * says why it cannot.
    *
    * @generated from enum value: FAILED = 5;
    */
