@@ -13,8 +13,7 @@ import (
 
 // checkMoved keeps a value from passing for its key's last one, if the key can have moved to a
 // partition that has deleted later records (INV-F5). A lookup, which asks for one record, then
-// fails, unless the value is due to expire anyway. A longer page gets the value with a gap, as
-// does a lookup if the time of the deleted records is unknown.
+// fails, unless the value is due to expire anyway. A longer page gets the value with a gap.
 func (p *lastPage) checkMoved(
 	ctx context.Context, walk *backwardReader, in *metadata.Range, m *filter.Match,
 ) (isHidden bool, _ error) {
@@ -23,19 +22,19 @@ func (p *lastPage) checkMoved(
 	}
 	t := walk.topic
 	follows := t.Partitions.IsFollowed()
-	r, isDated, err := walk.findLaterDeletion(ctx, in, m, follows)
+	r, err := walk.findLaterDeletion(ctx, in, m, follows)
 	if r != nil && !follows && in.Partition.Pinned {
 		// Until compaction thins it, a batch is pinned unless XXHash has placed it.
 		var h batch.Header
 		if h, err = walk.readHeader(ctx, in, m.Offset); err == nil && h.Kind == batch.KindData && !h.Pinned {
 			follows = true
-			r, isDated, err = walk.findLaterDeletion(ctx, in, m, follows)
+			r, err = walk.findLaterDeletion(ctx, in, m, follows)
 		}
 	}
 	switch {
 	case err != nil || r == nil:
 		return false, err
-	case p.count > 1 || !isDated:
+	case p.count > 1:
 		// The caller gets the value, with a gap that says that a later record may be missing.
 		walk.gaps = append(walk.gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Range: r.ID.String()})
 		return false, nil
@@ -54,29 +53,25 @@ func (p *lastPage) checkMoved(
 			"`malachi get --history`, and write it again without a condition%s", t.Name, advice)
 }
 
-// findLaterDeletion returns a range that can have deleted a later record of a key, or nil. It
-// prefers one whose deletion is dated. See metadata.Topic.ListLaterHomes for follows.
+// findLaterDeletion returns a range that can have deleted a later record of a key, or nil. See
+// metadata.Topic.ListLaterHomes for follows.
 func (b *backwardReader) findLaterDeletion(
 	ctx context.Context, in *metadata.Range, m *filter.Match, follows bool,
-) (found *metadata.Range, isDated bool, _ error) {
+) (*metadata.Range, error) {
 	for _, r := range b.topic.ListLaterHomes(in, m.Record.Key, m.AppendTime, follows) {
-		until, dated := r.BoundExpired()
+		until := r.BoundExpired()
 		if r.FirstVisible() > r.Start { // the trimmed records are still stored
 			h, err := b.readHeader(ctx, r, r.FirstVisible()-1)
 			if err != nil {
-				return nil, false, err
+				return nil, err
 			}
-			until, dated = h.AppendTime, true
+			until = h.AppendTime
 		}
-		if until <= m.AppendTime {
-			continue
+		if until > m.AppendTime {
+			return r, nil
 		}
-		if dated {
-			return r, true, nil
-		}
-		found = r
 	}
-	return found, false, nil
+	return nil, nil
 }
 
 // isDue reports whether a record is older than the topic's retention.

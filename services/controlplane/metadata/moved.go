@@ -103,14 +103,14 @@ func (t *Topic) markLineage(r *Range, set map[*Range]bool) {
 	}
 }
 
-// BoundExpired returns a time after which no record before Start was appended. Unless it
-// isDated, the last such record can be any amount older.
-func (r *Range) BoundExpired() (_ storage.Time, isDated bool) {
+// BoundExpired returns a time after which no record before Start was appended. Without
+// ExpiredUntil, the last such record can be any amount older.
+func (r *Range) BoundExpired() storage.Time {
 	if r.Start == 0 || r.ExpiredUntil != 0 {
-		return r.ExpiredUntil, true
+		return r.ExpiredUntil
 	}
 	if next := r.SegmentAt(r.Start); next != nil {
-		return cmp.Or(next.CreateTime, next.SealTime), false
+		return cmp.Or(next.CreateTime, next.SealTime)
 	}
-	return storage.Never, false
+	return storage.Never
 }

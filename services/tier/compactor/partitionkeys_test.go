@@ -256,7 +256,7 @@ func TestTrimDoesNotReviveAKeyThatMovedAtAnUnknownTime(t *testing.T) {
 	})
 }
 
-func TestMovedKeyHasAGapAfterAnUndatedDeletion(t *testing.T) {
+func TestUndatedDeletionDoesNotReviveAMovedKey(t *testing.T) {
 	bubble(t, func(t *testing.T, f *fixture) {
 		stays, moved := f.deleteMovedKey(time.Unix(0, 0))
 		f.MustApply(&metadata.AdvanceStart{
@@ -265,7 +265,7 @@ func TestMovedKeyHasAGapAfterAnUndatedDeletion(t *testing.T) {
 		f.forgetDeletionTimes(t)
 		f.StartAll()
 		f.expectLast(stays, "stays")
-		f.expectLast(moved, "old TRIMMED")
+		f.expectLast(moved, "refused")
 	})
 }
 
