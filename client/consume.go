@@ -1,12 +1,14 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -43,7 +45,7 @@ type ConsumeConfig struct {
 	// FailOnGap ends the iteration with an error instead of skipping expired or lost records.
 	FailOnGap bool
 	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil,
-	// each gap causes a warning in Config.Logger.
+	// a Compacted gap ends the iteration with an error, and other gaps are logged.
 	OnGap func(Gap)
 	// Filter selects the records. Resume a cursor with the same filter.
 	Filter Filter
@@ -229,8 +231,8 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 		next := pages.request(ctx, c.cursor, c.fetchPage)
 		for {
 			p := pages.take(isClosed(next))
-			if p.err != nil {
-				yield(Record{}, p.err)
+			if err := cmp.Or(p.err, c.checkCompacted(p.GetGaps())); err != nil {
+				yield(Record{}, err)
 				return
 			}
 			items := c.openPage(p.FetchResponse)
@@ -454,15 +456,26 @@ func toGap(g *malachiv1.Gap) Gap {
 	return out
 }
 
+// checkCompacted refuses a page after missed tombstones, unless the application handles gaps. It
+// would otherwise keep the values of deleted and erased keys.
+func (c *Consumer) checkCompacted(gaps []*malachiv1.Gap) error {
+	if c.cfg.OnGap != nil || !slices.ContainsFunc(gaps, func(g *malachiv1.Gap) bool { return toGap(g).Compacted }) {
+		return nil
+	}
+	return &Error{
+		Op: "fetch", Code: connect.CodeDataLoss, Reason: malachiv1.Reason_DATA_TRIMMED,
+		Message: "compaction removed tombstones that this cursor had not reached: rebuild the consumer's state " +
+			"from the start of the topic, or set OnGap to continue",
+	}
+}
+
 func (c *Consumer) reportGap(g *malachiv1.Gap) {
 	switch out := toGap(g); {
 	case c.cfg.OnGap != nil:
 		c.cfg.OnGap(out)
 	case out.Lost:
 		c.client.warn("skipping lost records", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
-	case out.Compacted:
-		c.client.warn("compaction removed unread tombstones: rebuild the consumer's state", "topic", c.topic)
-	case g.Offsets == nil: // only a lookup in Kafka partitions reports a trim without a count
+	case g.Offsets == nil: // only a search in Kafka partitions reports a trim without a count
 		c.client.warn("a newer record of the key may have been trimmed", "topic", c.topic, "range", out.Range)
 	default:
 		c.client.warnings.expired.add(int(out.Offsets), "topic", c.topic, "range", out.Range)

@@ -194,6 +194,33 @@ func TestResumeAfterTrim(t *testing.T) {
 	}
 }
 
+func TestMissedTombstonesNeedAHandler(t *testing.T) {
+	f := newFake(1)
+	f.compacts = true
+	c := open(t, f.serve(t), nil)
+	fillTopic(t, c, 0, 10)
+	f.mu.Lock()
+	f.ranges[0].start = 5
+	f.mu.Unlock()
+	for want, onGap := range map[malachiv1.Reason]func(Gap){
+		malachiv1.Reason_DATA_TRIMMED: nil, malachiv1.Reason_REASON_UNSPECIFIED: func(Gap) {},
+	} {
+		consumer, err := c.Consume("t", ConsumeConfig{OnGap: onGap, ExitAtEnd: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got malachiv1.Reason
+		for _, err := range consumer.Records(t.Context()) {
+			if err != nil {
+				got = AsError("", err).Reason
+			}
+		}
+		if got != want {
+			t.Errorf("got the reason %v, want %v", got, want)
+		}
+	}
+}
+
 func TestStartPositionsSelectRecords(t *testing.T) {
 	f := newFake(1)
 	c := open(t, f.serve(t), nil)

@@ -70,6 +70,7 @@ type fake struct {
 	arrived  chan struct{} // gets one per Produce that waits
 	grown    chan struct{} // closed and replaced at each append
 	pageMax  int           // records of a page; 0: what was asked for
+	compacts bool          // gaps are of missed tombstones
 	bad      []string      // broken promises of the client
 	requests []int         // records of each batch that came, in order
 	atTail   func(n int) *bool
@@ -444,6 +445,9 @@ func (f *fake) pageLocked(r *malachiv1.FetchRequest, n int) (*malachiv1.FetchRes
 			resp.Gaps = append(resp.Gaps, &malachiv1.Gap{
 				Kind: malachiv1.Gap_TRIMMED, Offsets: &skipped, Range: fr.slice.String(),
 			})
+			if f.compacts {
+				resp.Gaps[len(resp.Gaps)-1].Kind = malachiv1.Gap_COMPACTED
+			}
 			p.Next[at] = fr.start
 		}
 		for _, b := range fr.batches {

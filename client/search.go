@@ -54,6 +54,9 @@ func (c *Client) History(ctx context.Context, topic string, key []byte, cfg Hist
 		}
 		for cursor := reader.cursor; ; {
 			p := reader.fetchPage(ctx, cursor, false)
+			if err := reader.checkCompacted(p.GetGaps()); err != nil {
+				return err
+			}
 			for _, g := range p.GetGaps() {
 				reader.reportGap(g)
 			}

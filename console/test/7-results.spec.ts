@@ -2,6 +2,7 @@
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { CompactionService, Consumer } from "@malachilog/client";
 import { Gap_Kind, GapSchema } from "@malachilog/client/v1/common_pb";
+import { Erasure_State, GetCompactionResponseSchema } from "@malachilog/client/v1/compaction_pb";
 import { ReadLastResponseSchema } from "@malachilog/client/v1/fetch_pb";
 import { expect, type Page } from "@playwright/test";
 import { readFileSync } from "node:fs";
@@ -42,6 +43,25 @@ test("an erased key leaves a live search, and its open record", async ({ ui, pag
   await page.keyboard.press("Escape");
   await expect(ui.records).toHaveCount(9);
   expect(readFileSync(await ui.download(), "utf8")).not.toContain("record-3.");
+});
+
+test("an erased key leaves the list if the page saw its erasure only searching", async ({ ui, page, cluster }) => {
+  const topic = "erased.searched";
+  await cluster.addTopic(topic);
+  await cluster.produce(topic, numbered(10));
+  const searching = create(GetCompactionResponseSchema, { erasures: [{ id: 1n, state: Erasure_State.SEARCHING }] });
+  const body = Buffer.from(toBinary(GetCompactionResponseSchema, searching));
+  await page.route(/GetCompaction/, (route) => route.fulfill({ contentType: "application/proto", body }));
+  await Promise.all([page.waitForResponse(/GetCompaction/), ui.open(`/topics/${topic}/records?q=record`)]);
+  await expect(ui.records).toHaveCount(10);
+  await erase(cluster, topic, "k3");
+  const compaction = cluster.client.service(CompactionService);
+  await expect(async () => {
+    const [erasure] = (await compaction.getCompaction({ topic })).erasures;
+    expect([Erasure_State.PURGING, Erasure_State.COMPLETE]).toContain(erasure?.state);
+  }).toPass();
+  await page.unroute(/GetCompaction/);
+  await expect(ui.records).toHaveCount(9);
 });
 
 test("an erased key leaves the live tail of a user who can only read", async ({ ui, cluster }) => {

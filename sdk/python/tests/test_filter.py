@@ -119,6 +119,20 @@ def test_get_reports_a_trimmed_partition(serve: Serve, caplog: pytest.LogCapture
     assert caplog.messages.count("a newer record of the key may have been trimmed from range r") == 1
 
 
+def test_missed_tombstones_need_a_handler(serve: Serve) -> None:
+    missed = FetchResponse(cursor="1", at_tail=True, gaps=[Gap(kind=Gap.Kind.COMPACTED, range="r")])
+    end = FetchResponse(cursor="1", at_tail=True)
+    with Client(serve_pages(serve, missed, end).url) as client:
+        consumer = Consumer(client, "t", exit_at_end=True)
+        with pytest.raises(MalachiError, match="DATA_TRIMMED"):
+            list(consumer)
+        assert consumer.cursor == "0"
+    gaps: list[Gap] = []
+    with Client(serve_pages(serve, missed, end).url) as client:
+        list(Consumer(client, "t", exit_at_end=True, on_gap=gaps.append))
+    assert len(gaps) == 1
+
+
 def test_bad_keys_and_filters_are_refused(serve: Serve) -> None:
     with Client(serve_pages(serve).url) as client:
         calls: list[tuple[Any, dict[str, Any]]] = [

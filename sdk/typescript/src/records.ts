@@ -1,7 +1,8 @@
+import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkOptions } from "./arguments.js";
 import { decodeRecords } from "./decoder.js";
-import { checkRange, invalid } from "./errors.js";
-import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
+import { checkRange, invalid, MalachiError } from "./errors.js";
+import { type Gap, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
 import type { Logger } from "./log.js";
 import type { ConsumerRecord, EncodedPage } from "./types.js";
 
@@ -13,7 +14,7 @@ export interface PageOptions {
   maxBytes?: number;
   /** Throw `DATA_TRIMMED` or `DATA_LOST` instead of skipping records that no longer exist. */
   failOnGap?: boolean;
-  /** Called for each gap, before the records after it. By default, `LOST` and `COMPACTED` cause a warning. */
+  /** Called for each gap, before the records after it. By default, `LOST` is logged, and `COMPACTED` throws. */
   onGap?: (gap: Gap) => void;
   /**
    * Have the broker turn keys and values that have a schema into JSON text, which a filter's
@@ -51,7 +52,10 @@ export function openPage(
     if (onGap) onGap(gap);
     else if (gap.kind === Gap_Kind.LOST) logger.warn(`skipping lost records in range ${gap.range}`);
     else if (gap.kind === Gap_Kind.COMPACTED) {
-      logger.warn("compaction removed unread tombstones: rebuild the consumer's state");
+      const message =
+        "compaction removed tombstones that this cursor had not reached: rebuild the consumer's state " +
+        "from the start of the topic, or pass onGap to continue";
+      throw new MalachiError(Code.DataLoss, message, { reason: Reason.DATA_TRIMMED });
     } else if (gap.offsets === undefined) {
       // Only a lookup in Kafka partitions reports such a trim.
       logger.warn(`a newer record of the key may have been trimmed from range ${gap.range}`);

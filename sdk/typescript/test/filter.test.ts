@@ -101,6 +101,18 @@ test("get reports a trimmed partition", async () => {
   assert.deepEqual(warnings, ["malachi: a newer record of the key may have been trimmed from range r"]);
 });
 
+test("missed tombstones need a handler", async () => {
+  const missed = () => page({ cursor: "1", atTail: true, gaps: [{ kind: Gap_Kind.COMPACTED, range: "r" }] });
+  const end = () => page({ cursor: "1", atTail: true });
+  const consumer = new Consumer(serve(missed(), end()).client, "t", { exitAtEnd: true });
+  await assert.rejects(consumer.pages().next(), { reason: Reason.DATA_TRIMMED });
+  assert.equal(consumer.cursor, "0");
+  const ranges: string[] = [];
+  const { client } = serve(missed(), end());
+  await new Consumer(client, "t", { exitAtEnd: true, onGap: ({ range }) => ranges.push(range) }).pages().next();
+  assert.deepEqual(ranges, ["r"]);
+});
+
 test("decode gives each record its schemas", async () => {
   const [keySchema, valueSchema] = [
     { id: 7, type: "", error: "unknown" },

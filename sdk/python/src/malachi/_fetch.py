@@ -49,7 +49,11 @@ async def report_page(
         elif gap.kind == Gap.Kind.LOST:
             logger.warning("skipping lost records in range %s", gap.range)
         elif gap.kind == Gap.Kind.COMPACTED:
-            logger.warning("compaction removed unread tombstones: rebuild the consumer's state")
+            message = (
+                "compaction removed tombstones that this cursor had not reached: rebuild the consumer's state "
+                "from the start of the topic, or pass on_gap to continue"
+            )
+            raise MalachiError(Code.DATA_LOSS, message, reason=Reason.DATA_TRIMMED)
         elif not gap.has_field("offsets"):  # only a lookup in Kafka partitions reports such a trim
             logger.warning("a newer record of the key may have been trimmed from range %s", gap.range)
 
