@@ -100,6 +100,9 @@ func parseAllLayouts(s string, dates []string, place *time.Location) (out []time
 	}
 	for _, date := range dates {
 		try(date)
+		if strings.HasSuffix(s, "Z") { // a numeric zone after a date would look like a time
+			try(date + "Z07")
+		}
 		for _, clock := range clocks {
 			for _, zone := range zones {
 				try(date + "T" + clock + zone)
@@ -119,6 +122,9 @@ func ambiguityError(s string, is []time.Time) error {
 	var texts []string
 	for _, t := range is {
 		text := t.Format("2006-01-02T15:04:05")
+		if _, offset := t.Zone(); offset != 0 { // Time would refuse it without its zone
+			text = t.Format(time.RFC3339)
+		}
 		texts = append(texts, strings.TrimSuffix(text, "T00:00:00"))
 	}
 	return fmt.Errorf("%s is ambiguous: write %s", s, strings.Join(texts, " or "))
