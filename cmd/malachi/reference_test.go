@@ -235,7 +235,7 @@ These limits apply to each [typed export](formats.md#typed-export-columns) and I
 | levels of nested columns | 20 | The value is JSON text. |
 | size of a row's cells | 32 MiB | The row has an error. |
 | total size of the defaults above 4 KiB | 256 KiB | The rows that need a further default have an error. |
-| versions and fields of all schemas | 20,000 | Renames and defaults are not applied, which is logged. |
+| versions and fields of all schemas | 20,000 | The export or the table stops before the next schema. |
 | symbols of Protobuf enums, of up to 255 B | 20,000 | Rows keep their own version's symbols, which is logged. |
 
 ## Cluster size

@@ -352,7 +352,7 @@ func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
 	if err := c.UnmarshalOptions.Unmarshal(text, r); err != nil {
 		return nil, err
 	}
-	if r.Value == nil && !r.Tombstone && hasNullValue(text) {
+	if r.GetValue().GetForm() == nil && !r.Tombstone && hasNullValue(text) {
 		return nil, ErrNullValue
 	}
 	put := func(p *v1.Payload) {
@@ -377,7 +377,12 @@ func hasNullValue(record []byte) bool {
 	var members struct {
 		Value jsontext.Value `json:"value"`
 	}
-	return json.Unmarshal(record, &members) == nil && members.Value.Kind() == jsontext.KindNull
+	if json.Unmarshal(record, &members) != nil {
+		return false
+	}
+	// The caller has found no form in the value, so any form that it names is null.
+	var forms map[string]jsontext.Value
+	return members.Value.Kind() == jsontext.KindNull || (json.Unmarshal(members.Value, &forms) == nil && len(forms) > 0)
 }
 
 // extractJSONPayloads replaces each "json" field of a record with an index into payloads. A small

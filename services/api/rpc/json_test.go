@@ -36,7 +36,8 @@ func TestNullValueIsRefusedUnlessTheRecordIsATombstone(t *testing.T) {
 	for record, want := range map[string]error{
 		`{"key":{"text":"k"},"value":null}`: ErrNullValue, `{"v\u0061lue": null, "tombstone":false}`: ErrNullValue,
 		`{"value":null,"tombstone":true}`: nil, `{"value":{"json":null}}`: nil, `{"key":{"text":"k"}}`: nil,
-		`{"headers":[{"key":"h","value":null,"null":true}]}`: nil,
+		`{"headers":[{"key":"h","value":null,"null":true}]}`: nil, `{"value":{}}`: nil,
+		`{"value":{"text":null}}`: ErrNullValue,
 	} {
 		write := `{"topic":"t","records":[` + record + `]}`
 		for text, request := range map[string]any{

@@ -104,5 +104,5 @@ func (k *Resolver) selectForTombstones(ctx context.Context) ([]form, error) {
 	if err := k.checkExclusive(ctx, forms); err != nil {
 		return nil, err
 	}
-	return forms, k.checkDecoded(true)
+	return forms, k.checkDecoded(false)
 }

@@ -24,10 +24,11 @@ const separators = ",;\t"
 type CSV struct {
 	// Unquoted makes a quote an ordinary character. Set it before the first call of Next.
 	Unquoted bool
+	// Quoted lets a quoted cell span lines even between tabs. Set it before the first call of Next.
+	Quoted bool
 	// TimeColumn names the column for Time. Set it before the first call of Next.
 	TimeColumn string
 
-	warning   error
 	lines     *Lines
 	separator byte
 	keyColumn string
@@ -51,9 +52,6 @@ func NewCSV(r io.Reader, separator byte, keyColumn string) *CSV {
 
 // Line returns the number of the line on which the last row began.
 func (c *CSV) Line() int { return c.line }
-
-// Warning describes the first sign that the rows so far were misread, or returns nil.
-func (c *CSV) Warning() error { return c.warning }
 
 // Key returns the key column of the last row, or nil if there is no such column.
 func (c *CSV) Key() []byte { return c.key }
@@ -109,6 +107,7 @@ func trimEmpty[T string | []byte](cells []T) []T {
 }
 
 func (c *CSV) readHeader() (err error) {
+	isDetected := c.separator == 0
 	if err := c.readRow(); err != nil {
 		return err
 	}
@@ -121,9 +120,9 @@ func (c *CSV) readHeader() (err error) {
 		seen[name] = true
 		c.names = append(c.names, name)
 	}
-	if len(c.names) == 1 && c.separator != '|' && strings.Contains(c.names[0], "|") {
-		c.warning = errors.New("the header has only one column, whose name contains |: " +
-			"if that separates the cells, use --separator '|'")
+	if len(c.names) == 1 && isDetected && c.separator != '|' && strings.Contains(c.names[0], "|") {
+		return invalid("the header has only one column, whose name contains |: " +
+			"if that separates the cells, use --separator '|', and otherwise --separator ,")
 	}
 	if c.keyIndex, err = c.findColumn(c.keyColumn, "key"); err == nil {
 		c.timeIndex, err = c.findColumn(c.TimeColumn, "time")
@@ -246,9 +245,10 @@ func (c *CSV) readQuoted(rest []byte, rowBytes *int) (cell, _ []byte, err error)
 			cell = append(cell, '"')
 			continue
 		}
-		if c.separator == '\t' && c.warning == nil { // many programs write TSV without quoting
-			c.warning = errors.New("a cell starts with a quote and continues on the next line: " +
-				"if quotes in this file are ordinary characters, use --quote none")
+		if c.separator == '\t' && !c.Quoted { // many programs write TSV without quoting
+			return nil, nil, fatalError{invalid("cell %d starts with a quote that its line does not close: use "+
+				"--quote none if quotes are ordinary characters, or --quote double if cells can span lines",
+				len(c.cells)+1)}
 		}
 		rest, err = c.lines.Next()
 		switch *rowBytes += len(rest) + 1; {

@@ -1,7 +1,6 @@
 package textinput
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -74,26 +73,29 @@ func TestAnOrdinaryFirstLineIsReturnedAtOnce(t *testing.T) {
 	}
 }
 
-func TestCSVWarnsOfMisreading(t *testing.T) {
-	const heroes = "id\ttitle\n1\t\"Heroes\n2\tLow\"\n"
+func TestCSVRefusesWhatItCouldMisread(t *testing.T) {
+	const piped, heroes = "id|name\n1|a\n", "id\ttitle\n1\t\"Heroes\n2\tLow\"\n"
 	for _, c := range []struct {
-		text     string
-		unquoted bool
-		rows     int
-		warning  string
+		text             string
+		separator        byte
+		quoted, unquoted bool
+		rows             int
+		end              string
 	}{
-		{"id|name\n1|a\n", false, 1, "--separator"},
-		{heroes, false, 1, "--quote none"},
-		{heroes, true, 2, "<nil>"},
+		{text: piped, end: "--separator"},
+		{text: piped, separator: ',', rows: 1, end: "EOF"},
+		{text: heroes, end: "--quote none"},
+		{text: heroes, quoted: true, rows: 1, end: "EOF"},
+		{text: heroes, unquoted: true, rows: 2, end: "EOF"},
 	} {
-		csv, rows := NewCSV(strings.NewReader(c.text), 0, ""), 0
-		csv.Unquoted = c.unquoted
+		csv, rows := NewCSV(strings.NewReader(c.text), c.separator, ""), 0
+		csv.Quoted, csv.Unquoted = c.quoted, c.unquoted
 		_, err := csv.Next()
 		for ; err == nil; _, err = csv.Next() {
 			rows++
 		}
-		if !errors.Is(err, io.EOF) || rows != c.rows || !strings.Contains(fmt.Sprint(csv.Warning()), c.warning) {
-			t.Errorf("%q: %d rows, %v, warning %v", c.text, rows, err, csv.Warning())
+		if rows != c.rows || !strings.Contains(err.Error(), c.end) || IsLineError(err) {
+			t.Errorf("%+v: got %d rows and %v", c, rows, err)
 		}
 	}
 }

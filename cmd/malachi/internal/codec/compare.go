@@ -25,12 +25,12 @@ type Comparer struct {
 	unknown  map[string]int // by header
 }
 
-// NewComparer returns a comparer that reports the schemas that it cannot compare to warn.
+// NewComparer returns a comparer that reports the schemas that the destination lacks to warn.
 func NewComparer(from, to *session.Session, warn func(format string, args ...any)) *Comparer {
 	return &Comparer{from: from, to: to, warn: warn, checked: map[schema.Name]bool{}, unknown: map[string]int{}}
 }
 
-// Check fails with storage.ErrConflict if a record would name another schema in the destination. It
+// Check fails with storage.ErrConflict if a record can name another schema in the destination. It
 // does nothing if c is nil.
 func (c *Comparer) Check(ctx context.Context, r *client.Record) error {
 	if c == nil {
@@ -60,10 +60,10 @@ func (c *Comparer) checkPart(ctx context.Context, data []byte, r *client.Record,
 			c.warn("%d schema IDs are unknown in both clusters, so further ones are not compared", maxUnknownNames)
 		}
 	case fromErr != nil:
-		c.warn(
-			"%s is not available in the source, so the destination may have another schema under that ID",
-			frame.Name,
-		)
+		return fmt.Errorf("%s is not available in the source, so it can be another schema in the destination: pass "+
+			"--ignore-schemas if it is the same: %w", frame.Name, storage.ErrConflict)
+	case exit.Code(toErr) == exit.Denied:
+		return fmt.Errorf("cannot compare %s in both clusters (--ignore-schemas skips that): %w", frame.Name, toErr)
 	case toErr != nil:
 		c.warn("%s is missing in the destination, or needs a grant there: run `malachi schema import`, "+
 			"so that its records can be decoded", frame.Name)

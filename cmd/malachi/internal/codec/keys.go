@@ -24,7 +24,7 @@ const (
 	subjectTimeout = 3 * time.Second
 )
 
-// MayHaveEncodedKeys reports whether a topic's keys have schemas, or an outage leaves that open. It
+// MayHaveEncodedKeys reports whether a topic's keys have schemas, or an error leaves that open. It
 // never fails, because the read that follows reports the cause.
 func MayHaveEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
 	res, err := session.CallWithTimeout(ctx, s, probeTimeout, "examine the keys", s.ResolveKey,
@@ -32,7 +32,7 @@ func MayHaveEncodedKeys(ctx context.Context, s *session.Session, topic string) b
 	if exit.Code(err) == exit.Denied {
 		return HasKeySubject(ctx, s, topic)
 	}
-	return res.HasEncodedKeys || exit.Code(err) == exit.Unavailable
+	return res.HasEncodedKeys || err != nil
 }
 
 // HasKeySubject reports whether the caller sees the subject TOPIC-key, or an outage leaves that

@@ -1,9 +1,11 @@
 package codec
 
 import (
+	"fmt"
 	"sync"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
@@ -40,6 +42,22 @@ func (p *Report) AddUnsearched(count int, reason string) {
 	if p != nil {
 		p.add(&p.unsearched, count, reason)
 	}
+}
+
+// NoteRejected counts a record as unsearched if a filter has rejected its undecoded value.
+func (p *Report) NoteRejected(r *client.Record) {
+	if r.Decoded != nil && r.Decoded.Value != nil && r.Decoded.Value.Error != "" {
+		p.AddUnsearched(1, r.Decoded.Value.Error)
+	}
+}
+
+// CheckSearched returns exit.ErrCheck if a search can have missed matches, once all decoding has
+// ended.
+func (p *Report) CheckSearched() error {
+	if p == nil || p.unsearched == 0 {
+		return nil
+	}
+	return fmt.Errorf("the search is incomplete: %w", exit.ErrCheck)
 }
 
 func (p *Report) add(total *int, count int, reason string) {

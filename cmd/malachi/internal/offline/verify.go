@@ -27,7 +27,8 @@ func NewSegmentVerify(std terminal.Streams, deps broker.Deps) *cobra.Command {
 of the journal that recovery would replay, and its Raft log and snapshots.
 Nothing is written. An unfinished write that a power loss has left is no damage.
 
-Exit code 8 means that files are damaged, and 3 that there is nothing to verify.`,
+Exit code 8 means that files are damaged, 7 that the Raft files were not found,
+and 3 that there is nothing to verify.`,
 		Example: "  malachi segment verify --data malachi-data",
 		Args:    flags.NoArgs,
 	}
@@ -42,9 +43,14 @@ Exit code 8 means that files are damaged, and 3 that there is nothing to verify.
 		}
 		defer func() { err = f.release(err) }()
 		report, recordsErr := verifyRecords(std, f)
-		raftErr := verifyRaft(std, disks, f, raftDir)
-		if err := errors.Join(recordsErr, raftErr); err != nil {
-			return err
+		raftErr := verifyRaft(disks, f, raftDir)
+		switch {
+		case errors.Is(raftErr, exit.ErrPartly) && recordsErr != nil: // damage decides the exit code
+			return recordsErr
+		case errors.Is(raftErr, exit.ErrPartly):
+			return errors.Join(showReport(std, out.Value, report), raftErr)
+		case recordsErr != nil || raftErr != nil:
+			return errors.Join(recordsErr, raftErr)
 		}
 		return showReport(std, out.Value, report)
 	}
@@ -70,7 +76,7 @@ func verifyRecords(std terminal.Streams, f *lockedDataDir) (layout.Report, error
 }
 
 // verifyRaft checks the Raft directory. If dir is empty, it looks where the broker last had it.
-func verifyRaft(std terminal.Streams, disks machine.Disks, f *lockedDataDir, dir string) error {
+func verifyRaft(disks machine.Disks, f *lockedDataDir, dir string) error {
 	isCertain := dir != ""
 	if !isCertain {
 		dir, isCertain = broker.FindRaftDir(f.path, f.marker)
@@ -78,9 +84,8 @@ func verifyRaft(std terminal.Streams, disks machine.Disks, f *lockedDataDir, dir
 	err := broker.VerifyRaftDir(disks, f, dir)
 	if _, isDamage := errors.AsType[*raft.DamageError](err); err != nil && !isDamage && !isCertain {
 		// The data disk may be mounted elsewhere, without the Raft disk.
-		terminal.Say(std.Err, "warning: the Raft files were not verified, because they cannot be read at %s: "+
-			"pass the broker's raft_dir in --raft-dir", dir)
-		return nil
+		return fmt.Errorf("the Raft files were not verified, because they cannot be read at %s: "+
+			"pass the broker's raft_dir in --raft-dir: %w", dir, exit.ErrPartly)
 	}
 	if raft.IsLost(err) {
 		return fmt.Errorf("%w: %w", exit.ErrCheck, err)

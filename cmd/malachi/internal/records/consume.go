@@ -1,6 +1,7 @@
 package records
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -57,8 +58,9 @@ Consumers with the same --group share the topic's ranges. Records are committed
 after they are printed, so a crash can repeat the last ones. Without a group,
 the last line on stderr has the cursor from which to resume.
 
-Exit code 7 means an interrupt before the requested end. 8 means that damaged
-batches were skipped, or with --cursor-file that there was a gap.`
+Exit code 7 means an interrupt before the requested end. 8 means that the output
+can be incomplete: there was a gap or a damaged batch, or a filter has met
+records that it could not decode.`
 
 func newConsume(std terminal.Streams) *cobra.Command {
 	f := consumeFlags{merge: flags.NewChoice("", "time", "arrival")}
@@ -90,7 +92,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
 	fl.BoolVar(&f.follow, "follow", false,
 		"wait for new records until Ctrl-C (the default without -n, --last, --until and --exit-at-end)")
-	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of warning")
+	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of finishing")
 	fl.StringVar(&f.grep, "grep", "", "only records whose value matches this regular `EXPRESSION`")
 	fl.StringVar(&f.cursorFile,
 		"cursor-file", "", "resume from, and save the position to, this `FILE`; a saved position overrides --from")
@@ -248,10 +250,9 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	template.report.Finish()
 	damaged, gaps := 0, 0
 	for _, r := range readers {
-		n, damaged = n+r.n, damaged+r.damaged
-		if f.cursorFile != "" { // the runs together are meant to have every record
-			gaps += r.gaps
-		}
+		n += r.n
+		damaged += r.damaged
+		gaps += r.gaps
 		if f.group != "" {
 			if r.n > 0 || err == nil {
 				r.reportGroupProgress(f.group, err != nil && ctx.Err() == nil)
@@ -271,7 +272,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	case err != nil:
 		return explainReadError(ctx, s, "consume", err)
 	}
-	return failIfSkipped(damaged, gaps)
+	return cmp.Or(failIfSkipped(damaged, gaps), template.report.CheckSearched())
 }
 
 // sortOutput redirects the records of a reader into sorted, for --merge.

@@ -42,14 +42,16 @@ about the last second of records is copied again.
 
 If both topics have the same number of Kafka partitions, each record keeps its
 partition, unless partitions were added to the source. Otherwise, and with
---by-key, the destination chooses the partition from the key.
+--by-key, the destination chooses the partition from the key. A destination with
+another partitioner needs --by-key.
 
-A copy to another cluster stops before a record whose schema ID names another
+A copy to another cluster stops before a record whose schema ID can name another
 schema there. It warns of schemas that the destination lacks.
 
 With --dead-letters, FROM-TOPIC is a dead-letter topic. The records that came
 from TO-TOPIC are sent back without their dead-letter headers, and those of
-other topics are skipped. Use --cursor-file to send each of them once.
+other topics, or of no known topic, are skipped. Use --cursor-file to send each
+of them once.
 
 The last line on stderr has the count and the cursor. Exit code 7 means that
 only some records were copied. 8 means that the copy has finished, but that the
@@ -120,11 +122,11 @@ func copyTopic(
 	if err == nil && !f.byKey && !f.deadLetters && original.GetKafkaPartitions() > 0 {
 		w.keepsPartitions, err = mayKeepPartitions(ctx, std, original, target, to)
 	}
+	if err == nil && w.keepsPartitions {
+		err = checkPartitioner(original, destination)
+	}
 	if err != nil {
 		return err
-	}
-	if w.keepsPartitions {
-		warnOfPartitioner(std, original, destination)
 	}
 	closing, end := withStopGrace(ctx) // the cursor is past every record read, so finish writing them
 	defer end()
@@ -146,9 +148,6 @@ func copyTopic(
 	if w.skipped > 0 {
 		text += "; skipped " + terminal.Count(w.skipped, "dead letter") + " of other topics"
 	}
-	if w.unlabeled > 0 {
-		text += "; " + terminal.Count(w.unlabeled, "record") + " named no source topic"
-	}
 	if flushed != nil {
 		return incompleteError(stored, text, flushed)
 	}
@@ -166,6 +165,10 @@ func copyTopic(
 		return incompleteError(stored, text, exit.ErrInterrupted)
 	default:
 		return incompleteError(stored, text, explainReadError(ctx, source, "copy", err))
+	}
+	if w.unlabeled > 0 {
+		return fmt.Errorf("skipped %s without a source topic: `malachi consume %s -o json` shows which: %w",
+			terminal.Count(w.unlabeled, "record"), from, exit.ErrPartly)
 	}
 	return failIfSkipped(readers[0].damaged, readers[0].gaps)
 }
@@ -241,16 +244,16 @@ func mayKeepPartitions(
 	return false, nil
 }
 
-// warnOfPartitioner says if a copy that keeps partitions puts keys where the destination's own
-// writers do not.
-func warnOfPartitioner(std terminal.Streams, from, to *v1.Topic) {
-	if to.GetPartitioner() == "" || to.GetPartitioner() == from.GetPartitioner() {
-		return
+// checkPartitioner refuses a copy that keeps partitions, if it would put keys where the
+// destination's own writers do not. A provisional partitioner says nothing about the keys.
+func checkPartitioner(from, to *v1.Topic) error {
+	isUnknown := to.GetPartitioner() == "" || from.GetPartitionerProvisional() || to.GetPartitionerProvisional()
+	if isUnknown || to.GetPartitioner() == from.GetPartitioner() {
+		return nil
 	}
-	terminal.Say(std.Err, "malachi: warning: records keep their partitions, but the partitioner of %s is %s, and that "+
-		"of %s is %s, so later records of a key can go to another partition: copy with --by-key, or run "+
-		"`malachi topic update %[3]s --partitioner %[2]s`",
-		from.GetName(), from.GetPartitioner(), to.GetName(), to.GetPartitioner())
+	return fmt.Errorf("the partitioner of %s is %s, and that of %s is %s, so later records of a key could go to "+
+		"another partition than its copies: pass --by-key, or give both topics the same partitioner: %w",
+		from.GetName(), from.GetPartitioner(), to.GetName(), to.GetPartitioner(), client.ErrConflict)
 }
 
 // copier writes records and remembers the first failure.
@@ -262,7 +265,7 @@ type copier struct {
 	keepsPartitions bool
 	deadLetters     bool
 	skipped         int // dead letters of other topics
-	unlabeled       int // copied although they name no source
+	unlabeled       int // dead letters that name no source, and so can be of any topic
 
 	mu     sync.Mutex
 	stored int
@@ -279,11 +282,14 @@ func (w *copier) write(ctx context.Context, r *client.Record) error {
 	}
 	if w.deadLetters {
 		var source string
-		if record.Headers, source = stripDeadLetter(r.Headers); source != "" && source != w.topic {
+		record.Headers, source = stripDeadLetter(r.Headers)
+		if source == "" {
+			w.unlabeled++
+			return nil
+		}
+		if source != w.topic {
 			w.skipped++
 			return nil
-		} else if source == "" {
-			w.unlabeled++
 		}
 	}
 	err := w.schemas.Check(ctx, &record)

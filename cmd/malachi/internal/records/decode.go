@@ -180,7 +180,10 @@ func (l *lookup) find(ctx context.Context, s *session.Session) iter.Seq2[client.
 func (f *finder) searchDecoded(
 	ctx context.Context, s *session.Session, cfg client.SearchConfig,
 ) iter.Seq2[client.Record, error] {
-	cfg.Decode, cfg.OnUndecoded = true, f.report.AddUnsearched
+	cfg.Decode = true
+	if len(cfg.Filter.Contains) > 0 || cfg.Filter.Key != nil { // otherwise no match depends on the decoding
+		cfg.OnUndecoded = f.report.AddUnsearched
+	}
 	decoder, byKey := codec.NewDecoder(ctx, s, nil), cfg
 	codec.NewDecoder(ctx, s, f.report).ResolveFilter(ctx, s, f.topic, &byKey.Filter)
 	return func(yield func(client.Record, error) bool) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/services/ingest/textinput"
 )
@@ -31,8 +29,6 @@ type schemaEncoder struct {
 
 	keyUse, valueUse schemaUse      // of the next record, if it was decoded
 	sources          *codec.Decoder // knows the schemas of decoded records
-	stderr           io.Writer
-	warnedOfType     bool
 }
 
 func addSchemaFlags(cmd *cobra.Command) *schemaEncoder {
@@ -61,8 +57,8 @@ func (e *schemaEncoder) validate(given func(flag string) bool, hasKeys bool) err
 }
 
 // load fetches the schemas, before any input is read.
-func (e *schemaEncoder) load(ctx context.Context, s *session.Session, stderr io.Writer) (err error) {
-	e.sources, e.stderr = codec.NewDecoder(ctx, s, nil), stderr
+func (e *schemaEncoder) load(ctx context.Context, s *session.Session) (err error) {
+	e.sources = codec.NewDecoder(ctx, s, nil)
 	if e.key, err = openEncoder(ctx, s, e.keySubject, e.keyMessage); err == nil {
 		e.value, err = openEncoder(ctx, s, e.valueSubject, e.message)
 	}
@@ -115,7 +111,8 @@ func (e *schemaEncoder) keepType(
 	if name == "" { // the ID cannot name the type, because it may be that of another cluster
 		data, err := encode(text)
 		if chosen := to.NameChoice(data); err == nil && chosen != "" {
-			e.warnOfType("a record that does not name its type is stored as %.200s of schema %d", chosen, to.ID)
+			return nil, fmt.Errorf("does not name its type, and schema %d has several: set \"message\" beside "+
+				"its schema ID, for example to %.200q", to.ID, chosen)
 		}
 		return data, err
 	}
@@ -132,18 +129,11 @@ func (e *schemaEncoder) keepType(
 		return data, err
 	}
 	data, err := encode(text)
-	if err == nil { // no refusal, because the type may have been renamed
-		e.warnOfType("a record of the type %.200s is stored as another type of schema %d", name, to.ID)
+	if err == nil {
+		return nil, fmt.Errorf("has the type %.200s, and would become another type of schema %d: produce each type "+
+			"with its own subject, or correct \"message\" beside its schema ID after a rename", name, to.ID)
 	}
 	return data, err
-}
-
-func (e *schemaEncoder) warnOfType(format string, args ...any) {
-	if !e.warnedOfType {
-		e.warnedOfType = true
-		terminal.Say(e.stderr, "malachi: warning: "+format+": if the input has several types, produce each with "+
-			"its own subject", args...)
-	}
 }
 
 // findAssumedUTC returns the last time in a CSV cell that had no zone, or the zero time.

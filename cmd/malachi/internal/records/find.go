@@ -1,6 +1,7 @@
 package records
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -25,8 +26,8 @@ func newGet(std terminal.Streams) *cobra.Command {
 oldest first. The broker scans only the ranges that can hold the key.
 
 The output formats are those of consume. Exit code 3 means that the topic or the
-record does not exist. An incomplete lookup has another exit code. Records that
-were declared lost are skipped with a warning.
+record does not exist. An incomplete lookup has another exit code, which is 8 if
+it has passed lost records.
 
 If the last record is a tombstone, the exit code is 3 too, except with
 --history. The tombstone is printed only with -o json or --format, where %i is
@@ -85,7 +86,8 @@ finds text that JSON has escaped. An empty TEXT matches every value.
 ` + decodeHelp + `
 
 The output formats are those of consume. Exit code 3 means that the topic does
-not exist or that no record matches, and 7 that the search was interrupted.`,
+not exist or that no record matches, and 7 that the search was interrupted. 8
+means that it has passed records that are lost or that it could not decode.`,
 		Example: "  malachi search logs req-4711 -n 1\n" +
 			"  malachi search logs timeout --from -1h --key-prefix api- --format '%t %k %v'",
 		Args:              flags.TopicAnd("text", 1),
@@ -147,6 +149,7 @@ type finder struct {
 	report   *codec.Report // nil without --decode
 	progress string        // how far the search has come
 	shown    bool          // the progress line is on the terminal
+	gaps     int           // that can hide a match
 }
 
 // run prints the records of find, and returns their number.
@@ -197,7 +200,7 @@ func (f *finder) printMatches(
 			return n, err
 		}
 	}
-	return n, f.out.Flush()
+	return n, cmp.Or(f.out.Flush(), failIfSkipped(0, f.gaps), f.report.CheckSearched())
 }
 
 func (f *finder) search(
@@ -210,6 +213,11 @@ func (f *finder) search(
 }
 
 func (f *finder) reportGap(g client.Gap) {
+	// A loss of unknown size is where a restore or a recovery has continued the topic. All later
+	// writes have built on the surviving records, so those give the right result.
+	if isRestart := g.Lost && g.Offsets < 0; !isRestart {
+		f.gaps++
+	}
 	f.clearProgress()
 	terminal.Say(f.std.Err, "malachi: gap: %s", terminal.GapText(g))
 }

@@ -67,7 +67,7 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, template re
 			OnLost: func(cause error) {
 				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
 			},
-			OnGap: func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g)) },
+			OnGap: r.reportGap,
 			OnAssign: func(a client.Assigned) {
 				members = a.Members
 				r.reportAssignment(f.group, a)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/storage"
@@ -22,7 +23,7 @@ type input struct {
 	format    string // "text", "csv", or "json" for one malachi.v1.Record per line
 	raw       bool
 	separator byte           // of CSV; 0 to detect it
-	unquoted  bool           // CSV cells are never quoted
+	quote     string         // of CSV cells: "double", "none", or "" if the user has not chosen
 	csv       *textinput.CSV // set by open
 	keySep    string
 	keyField  string
@@ -30,6 +31,7 @@ type input struct {
 	template  client.Record  // key, headers and partition of all records
 	schemas   *schemaEncoder // may be nil
 
+	hasTextKey bool // the last record in JSON has not given its key as bytes
 }
 
 // errBlank marks a line that is ignored.
@@ -39,8 +41,6 @@ var errBlank = errors.New("blank line")
 type lineReader interface {
 	Next() ([]byte, error)
 	Line() int
-	// Warning describes a sign that the input is being misread, or returns nil.
-	Warning() error
 }
 
 // open returns the reader of the lines for parseLine.
@@ -48,7 +48,8 @@ func (in *input) open(r io.Reader) lineReader {
 	in.schemas.expectKeyField(in.keyField)
 	if in.format == "csv" {
 		in.csv = textinput.NewCSV(r, in.separator, in.keyField)
-		in.csv.Unquoted, in.csv.TimeColumn = in.unquoted, in.timeField
+		in.csv.Quoted, in.csv.Unquoted = in.quote == "double", in.quote == "none"
+		in.csv.TimeColumn = in.timeField
 		in.schemas.expectRows()
 		return in.csv
 	}
@@ -139,6 +140,7 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if err != nil {
 		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
+	_, in.hasTextKey = m.GetKey().GetForm().(*v1.Payload_Text)
 	r := client.Record{
 		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
 		Tombstone: b.Tombstone, ToPartition: cmp.Or(m.ToPartition, in.template.ToPartition),

@@ -201,7 +201,10 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	expand := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace // shells do not expand these escapes
 	in := &input{format: f.format.Value, raw: f.raw, keySep: expand(f.keySep), keyField: f.keyField, template: r}
-	in.unquoted, in.timeField, in.schemas = f.quote.Value == "none", f.timeField, f.schemas
+	in.timeField, in.schemas = f.timeField, f.schemas
+	if cmd.Flags().Changed("quote") {
+		in.quote = f.quote.Value
+	}
 	if separator := expand(f.separator); len(separator) > 1 || strings.ContainsAny(separator, "\" \r\n\x00") {
 		return nil, exit.Usage(`--separator %q: want one character, such as ; or | or \t`, f.separator)
 	} else if separator != "" {
@@ -246,7 +249,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	} else if err != nil {
 		return err
 	}
-	if err := f.schemas.load(ctx, s, std.Err); err != nil {
+	if err := f.schemas.load(ctx, s); err != nil {
 		return err
 	}
 	j := &job{
@@ -294,7 +297,7 @@ type job struct {
 	warned       bool // of a line that is not UTF-8
 	warnedOfZone bool
 	resolvesKey  bool // --tombstone deletes every encoding
-	sawTombstone bool // with a plain key
+	hasPlainKeys bool // no key of the topic has a schema
 	misread      bool // the reader's warning was printed
 	stderr       io.Writer
 	interactive  bool                    // stdin is a terminal, so progress would overwrite the input
@@ -384,7 +387,9 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 			j.warnOfEncoding(line)
 			j.warnOfZone(r.Time)
 			j.warnOfZone(j.input.schemas.findAssumedUTC())
-			j.warnOfExactTombstone(ctx, &r)
+			err = j.checkTombstone(ctx, &r)
+		}
+		if err == nil {
 			err = send(r)
 		}
 		switch {
@@ -406,10 +411,11 @@ func (j *job) sendLines(ctx context.Context, send func(client.Record) error) {
 // checkWarning prints the reader's warning once. It returns the warning instead if the input is a
 // JSON document, unless invalid lines are skipped: a log may start with such a document.
 func (j *job) checkWarning() error {
-	warning := j.lines.Warning()
-	if warning == nil || j.misread {
+	lines, isText := j.lines.(*textinput.Lines)
+	if !isText || j.misread || lines.Warning() == nil {
 		return nil
 	}
+	warning := lines.Warning()
 	if !j.skip && errors.As(warning, new(textinput.EncodingError)) {
 		return warning
 	}

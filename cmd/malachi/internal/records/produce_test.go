@@ -12,10 +12,9 @@ func TestOnlyAPlainTombstoneAsksForTheKeySubject(t *testing.T) {
 		{Key: []byte("anna"), Value: []byte("v")},
 		{Key: []byte("\x00\x00\x00\x00\x05\x02a"), Tombstone: true},
 	} {
-		var j job
-		j.warnOfExactTombstone(t.Context(), &r)
-		if j.sawTombstone {
-			t.Errorf("the key %q counts as that of a plain tombstone", r.Key)
+		j := job{input: &input{hasTextKey: true}}
+		if err := j.checkTombstone(t.Context(), &r); err != nil {
+			t.Errorf("the key %q: got %v, want no error", r.Key, err)
 		}
 	}
 }

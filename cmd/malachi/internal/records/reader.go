@@ -80,10 +80,7 @@ func readTopics(ctx context.Context, topics []string, template reader, from *cur
 	for _, topic := range topics {
 		r := template.forTopic(ctx, topic)
 		r.config.From = from.startPosition(topic, template.config.From)
-		r.config.OnGap = func(g client.Gap) {
-			r.gaps++
-			terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g))
-		}
+		r.config.OnGap = r.reportGap
 		if r.last > 0 && r.config.From == client.Earliest() { // a saved cursor takes precedence
 			if err := r.seekLast(ctx); err != nil {
 				return nil, err
@@ -103,6 +100,11 @@ func readTopics(ctx context.Context, topics []string, template reader, from *cur
 		all.Go(func() error { return from.explainBadCursor(r.topic, r.read(reading)) })
 	}
 	return readers, all.Wait()
+}
+
+func (r *reader) reportGap(g client.Gap) {
+	r.gaps++
+	terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g))
 }
 
 // forTopic returns a copy that shares no decoder with other goroutines.
@@ -192,8 +194,12 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 	if failure != nil || (r.keep != nil && !r.keep(&r.record)) {
 		return false, cmp.Or(failure, r.decoder.Err())
 	}
-	if err := r.decoder.Decode(&r.record); err != nil || (r.grep != nil && !r.grep.Match(r.record.Value)) {
+	if err := r.decoder.Decode(&r.record); err != nil {
 		return false, err
+	}
+	if r.grep != nil && !r.grep.Match(r.record.Value) {
+		r.report.NoteRejected(&r.record)
+		return false, nil
 	}
 	if r.line, err = r.format(r.line[:0], r.topic, &r.record); err != nil {
 		return false, err

@@ -82,7 +82,8 @@ func NewConverter(m *Mapping, decoder *codec.Decoder, topic string, say func(for
 }
 
 // Err returns why rows may lack their fields, or be missing, through no fault of their records.
-// Nothing must be committed then. c may be nil. Errors: ErrFilesOutdated, and those of the decoder.
+// Nothing must be committed then. c may be nil. Errors: ErrFilesOutdated, storage.ErrTooLarge, and
+// those of the decoder.
 func (c *Converter) Err() error {
 	if c == nil {
 		return nil

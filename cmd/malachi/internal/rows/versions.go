@@ -11,10 +11,10 @@ import (
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/shape"
+	"github.com/malachilog/malachi/storage"
 )
 
-// maxEntries bounds the versions and sources of a mapping. The fields of further schemas are
-// matched only by their names.
+// maxEntries bounds the versions and sources of a mapping.
 const maxEntries = 10 * maxColumns
 
 // version is a type of value in one schema.
@@ -74,8 +74,9 @@ func (c *Converter) bindVersion(s schema.Compiled, message string) (_ *binding, 
 		family = c.adopt(v, message)
 		c.adoptOtherMessages(s)
 	default:
-		c.say("warning: the schemas have too many versions and fields, so the renames and defaults of schema %d "+
-			"are not applied", s.ID)
+		c.err = cmp.Or(c.err, fmt.Errorf("the renames and defaults of schema %d cannot be applied, because the "+
+			"schemas have over %d versions and fields: write the later records to a new destination: %w",
+			s.ID, maxEntries, storage.ErrTooLarge))
 	}
 	// This comes last, because a later version can have replaced the columns.
 	return c.runBinder(v, family, adoptsAll), family
