@@ -30,7 +30,7 @@ const always = 12
 // The topic busy keeps all records, and is written to during most steps.
 var choiceNames = strings.NewReplacer(
 	"TOPIC", "t0|t1|t2", "ANY", "t0|t1|t2|busy", "PARTITIONED", "t0|t1|t2|t2|t2|t2", "KEY", "k0|k1|k2|k3",
-	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|unconfirmed", "BROKER", "1|2|3|4|5|6",
+	"POLICY", "default|table|events", "CONSENT", "confirmed|unconfirmed|declarative", "BROKER", "1|2|3|4|5|6",
 	"WRITER", "alice|bob", "WAY", "native|kafka|transact", "DURATION", "2s|8s|8s|35s",
 	"LAYOUT", "0|0|0|1|2|3|5",
 	"POINT", "0|1|2|3|4|5|6|7|8|9|10|11|12|13|14|15|16|17|18|19|20|21|22|23",

@@ -97,7 +97,7 @@ func (r *run) protect(s step) string {
 // preview returns a change as its author sees it.
 func (r *run) preview(req *v1.PreviewPolicyRequest) model.Change {
 	req.OnlyReductions = true
-	change := model.Change{Sent: time.Now(), Confirmed: req.ConfirmDeletion}
+	change := model.Change{Sent: time.Now(), Confirmed: req.ConfirmDeletion, HoldsAll: req.Declarative}
 	r.must(r.retry("preview", callTime, func(ctx context.Context) error {
 		res, err := r.admin.PreviewPolicy(ctx, req)
 		if res.GetReductions().GetIncomplete() {
@@ -111,11 +111,21 @@ func (r *run) preview(req *v1.PreviewPolicyRequest) model.Change {
 	return change
 }
 
+// isDeclarative reports whether a step changes settings as Terraform does. At a lower level, such a
+// change would be refused, so it is only unconfirmed.
+func (r *run) isDeclarative(s step) bool {
+	return s[3] == "declarative" && r.level >= storage.LevelUnprotectedHolds
+}
+
 func (r *run) bind(s step) string {
 	t, policy, confirmed := r.model.Topic(s[1]), s[2], s[3] == "confirmed"
 	r.createPolicy(policy)
-	change := r.preview(&v1.PreviewPolicyRequest{Name: policy, Topic: t.Name, ConfirmDeletion: confirmed})
-	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Policy: &policy, ConfirmDeletion: confirmed})
+	change := r.preview(&v1.PreviewPolicyRequest{
+		Name: policy, Topic: t.Name, ConfirmDeletion: confirmed, Declarative: r.isDeclarative(s),
+	})
+	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{
+		Name: t.Name, Policy: &policy, ConfirmDeletion: confirmed, Declarative: r.isDeclarative(s),
+	})
 	r.apply(change, func() { t.Policy = policy })
 	return ""
 }
@@ -207,11 +217,15 @@ func (r *run) updatePolicy(s step) string {
 	if value == "inherit" {
 		unset = []string{field}
 	}
-	req := &v1.PreviewPolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed}
-	change := r.preview(req)
+	// The model does not know which limits the other declarative changes imply.
+	isDeclarative := r.isDeclarative(s) && s[0] != "compaction" && value != "inherit"
+	change := r.preview(&v1.PreviewPolicyRequest{
+		Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed, Declarative: isDeclarative,
+	})
 	change.OnlyLimits = s[0] != "compaction"
-	call(r, r.admin.UpdatePolicy,
-		&v1.UpdatePolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed})
+	call(r, r.admin.UpdatePolicy, &v1.UpdatePolicyRequest{
+		Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed, Declarative: isDeclarative,
+	})
 	r.apply(change, func() { r.setPolicy(name, policy) })
 	return ""
 }

@@ -143,6 +143,8 @@ type Change struct {
 	Shown []string
 	// Confirmed means that it can end the holds of those topics.
 	Confirmed bool
+	// HoldsAll means that it is also held in topics without deletion protection.
+	HoldsAll bool
 	// OnlyLimits means that it names only a retention, so that it does not confirm compaction.
 	OnlyLimits bool
 }
@@ -169,10 +171,10 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 			for i, h := range t.holds {
 				t.holds[i].keeps = Keeps{Compacts: h.keeps.Compacts}
 			}
+		case less && (t.Protected || change.HoldsAll):
+			t.holds = append(t.holds, hold{before[t], change.Sent.Add(HoldTime)})
 		case !t.Protected: // a hold outlasts the protection, but only until the change is reverted
 			t.holds = slices.DeleteFunc(t.holds, func(h hold) bool { return !t.Effective().IsLess(h.keeps) })
-		case less:
-			t.holds = append(t.holds, hold{before[t], change.Sent.Add(HoldTime)})
 		}
 	}
 	return nil
