@@ -39,7 +39,7 @@ func TestAvroBytesKeepTheirValueInARestoredCluster(t *testing.T) {
 func TestClusterInUseRestoresNoAvroBytesThatItWouldMisread(t *testing.T) {
 	simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelConfluentBytes - 1}, func(f *fixture) {
 		f.createTopic(topic, 1, "")
-		f.writeBytes(append(frame(f.register(valueSubject, schemaclient.Schema{Text: `"bytes"`})), "\x04ab"...))
+		f.writeBytes(append(frame(f.register("blob", schemaclient.Schema{Text: `"bytes"`})), "\x04ab"...))
 		f.flush()
 		_, result := f.restoreElsewhere(func(next *fixture) {
 			next.createTopic("other", 1, "")

@@ -56,7 +56,9 @@ func (s *Service) findSchemaConflicts(
 func (c schemaConflicts) explain(r *Restorable) string {
 	var ids []schema.ID
 	for subject, conflicting := range c {
-		if isNamedAfter(subject, r.Name) && r.Plan.Segments > 0 {
+		// The rest is "key", "value" or the name of a record, which has no hyphen.
+		rest, isNamed := strings.CutPrefix(subject, r.Name+"-")
+		if isNamed && !strings.Contains(rest, "-") && r.Plan.Segments > 0 {
 			ids = append(ids, conflicting...)
 		}
 	}
@@ -66,10 +68,4 @@ func (c schemaConflicts) explain(r *Restorable) string {
 	slices.Sort(ids)
 	return "its records can decode into wrong values, because the schema IDs " + listSome(slices.Compact(ids)) +
 		" name other schemas here; restore it into another cluster, or pass --ignore-schemas"
-}
-
-func isNamedAfter(subject, topic string) bool {
-	// The rest is "key", "value" or the name of a record, which has no hyphen.
-	rest, hasPrefix := strings.CutPrefix(subject, topic+"-")
-	return hasPrefix && !strings.Contains(rest, "-")
 }

@@ -75,8 +75,8 @@ func (s *Service) hasRecords(ctx context.Context) (bool, error) {
 	return false, nil
 }
 
-// explain returns why a topic of the source must not be restored, or "". As for other conflicts,
-// only the subjects that are named after the topic count.
+// explain returns why a topic of the source must not be restored, or "". Its records can name
+// the schemas of any subject.
 func (b rawBytes) explain(r *Restorable) string {
 	isDisputed := func(seg manifest.Segment) bool { return seg.SealTime >= b.disagreeFrom }
 	hasDisputed := func(r manifest.Range) bool { return slices.ContainsFunc(r.Segments, isDisputed) }
@@ -84,7 +84,7 @@ func (b rawBytes) explain(r *Restorable) string {
 		return ""
 	}
 	for subject := range b.schemas.Subjects() {
-		if isNamedAfter(subject.Name, r.Name) && slices.ContainsFunc(subject.Versions, b.isOnlyBytes) {
+		if slices.ContainsFunc(subject.Versions, b.isOnlyBytes) {
 			return "its records can decode into wrong values, because the subject " + subject.Name + " is only " +
 				"Avro's bytes, which this cluster and the source have stored differently; restore it into a new " +
 				"cluster, or pass --ignore-schemas"

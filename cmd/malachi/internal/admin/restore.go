@@ -77,7 +77,7 @@ until "malachi tiering status" shows neither "adoption" nor "not adopted".`,
 	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false,
 		"permanently omit segments that are in other, unreachable buckets")
 	fl.BoolVar(&f.ignoreSchemas, "ignore-schemas", false,
-		"restore topics even if their schema IDs name other schemas in this cluster")
+		"restore topics even if this cluster could decode their records into other values")
 	fl.BoolVar(&f.adopt, "adopt", false,
 		"wait until the restored topics are copied into this cluster's bucket; =false copies nothing")
 	fl.BoolVar(&f.rewindGroups, "rewind-groups", false,
