@@ -131,18 +131,14 @@ func (s *Service) checkAgreement(
 	if len(keys) == 0 {
 		return s.describeMisplaced(t), nil
 	}
-	var found holders.Found
-	s.holders.SpendOnCheck(t, func(q holders.Query) {
-		q.Keys = keys
-		q.Owner = ticket.Owner()
-		limited, cancel := context.WithTimeout(ctx, q.Limit)
-		defer cancel()
-		found, _ = s.findHolders(limited, t, q) // after an error, it is incomplete
-	})
+	found, err := s.findHolders(ctx, t, holders.Query{Keys: keys, Owner: ticket.Owner(), Limit: maxSearchTime})
+	// A failed search has still read these bytes.
 	ticket.Charge(found.Scanned)
+	if err != nil {
+		return "", err
+	}
 	for _, key := range slices.Sorted(maps.Keys(found.Keys)) {
 		if others := found.Keys[key].Unordered(); len(others) > 0 {
-			s.holders.RefundChecks(t) // so that a repeated request gets the same error
 			s.warn(ctx, t, s.describeMisplaced(t))
 			return "", rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
 				"partition %d of topic %s has a value of a key that the topic's partitioner puts into partition %d, "+
@@ -151,7 +147,7 @@ func (s *Service) checkAgreement(
 		}
 	}
 	if !found.Complete {
-		// The time for searches is renewed, so a retry can succeed.
+		// A retry continues the search, unless the topic has many misplaced keys.
 		s.warn(ctx, t, s.describeMisplaced(t))
 		return "", rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": t.Name},
 			"the search for this write's keys in other partitions did not finish: retry, or name %s if the "+

@@ -4,7 +4,8 @@
 //   - holders.go searches for given keys, for tombstones, erasures and conditional appends.
 //   - inherited.go searches for values from before a conversion or added partitions.
 //   - fit.go finds the partitioner of a topic's Kafka producers.
-//   - limits.go limits the searches and the warnings for each topic.
+//   - known.go remembers what earlier searches have read.
+//   - limits.go limits the warnings for each topic.
 //
 // It keeps only caches, and no goroutine outlives a call.
 package holders
@@ -50,9 +51,8 @@ type Finder struct {
 	slots *slots.Pool
 
 	mu sync.Mutex
-	// orderly is the offset before which a range has no key of another partition. If the writers
-	// agree, a search therefore reads only what is new since the last one.
-	orderly map[rangeLayout]storage.Offset
+	// If the writers agree on all but a few keys, a search reads only what is new since the last.
+	known   map[rangeLayout]knownPart
 	watched map[topicLayout]*watched
 }
 
@@ -65,7 +65,7 @@ type rangeLayout struct {
 func New(scan Scan) *Finder {
 	return &Finder{
 		scan: scan, slots: slots.NewForScans(),
-		orderly: map[rangeLayout]storage.Offset{}, watched: map[topicLayout]*watched{},
+		known: map[rangeLayout]knownPart{}, watched: map[topicLayout]*watched{},
 	}
 }
 
@@ -213,21 +213,26 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 			wanted[string(key)] = true
 		}
 	}
-	from, orderly := s.loadOrderly(id), true
-	return s.scanRecords(ctx, r, from, wanted, func(rec *batch.Record, origin origin) {
+	known := s.loadKnown(id).without(wanted)
+	if len(known.strays) > 0 {
+		s.sawStray.Store(true)
+	}
+	isListed := true // every stray key so far
+	return s.scanRecords(ctx, r, known.end, wanted, func(rec *batch.Record, origin origin) {
 		if origin.shadow {
 			return
 		}
-		if orderly && s.isOutsideHome(r, rec.Key) {
-			orderly = false
+		if isListed && s.isOutsideHome(r, rec.Key) {
+			isListed = known.addStray(rec.Key)
 			s.sawStray.Store(true)
 		}
 		if wanted[string(rec.Key)] {
 			s.noteTrace(string(rec.Key), r.Partition.Number, partition.Trace{Tombstone: rec.Tombstone})
 		}
 	}, func(end storage.End, skipped bool) bool {
-		if orderly && !skipped {
-			s.storeOrderly(id, end.Next())
+		if isListed && !skipped {
+			known.end = end.Next()
+			s.storeKnown(id, known)
 		}
 		return true
 	})
@@ -338,19 +343,4 @@ func (s *search) scanRecords(
 		return d.Err() == nil && next(end, skipped)
 	})
 	return errors.Join(err, d.Err())
-}
-
-func (f *Finder) loadOrderly(id rangeLayout) storage.Offset {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.orderly[id]
-}
-
-func (f *Finder) storeOrderly(id rangeLayout, before storage.Offset) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if len(f.orderly) >= maxCached {
-		clear(f.orderly)
-	}
-	f.orderly[id] = max(f.orderly[id], before)
 }

@@ -8,13 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-const (
-	// checkBudget is how long a broker searches for the values of a topic in each budgetInterval.
-	// It keeps one topic with disagreeing writers from slowing down the others.
-	checkBudget    = time.Second
-	budgetInterval = time.Minute
-	logInterval    = 10 * time.Minute
-)
+const logInterval = 10 * time.Minute
 
 type topicLayout struct {
 	uid    storage.TopicUID
@@ -23,8 +17,7 @@ type topicLayout struct {
 
 // watched holds the last time of each event in a topic.
 type watched struct {
-	logged, gaveUp, budgeted time.Time
-	spent                    time.Duration // of checkBudget
+	logged, gaveUp time.Time
 }
 
 // update calls change under the lock, and returns its result.
@@ -48,25 +41,6 @@ func renew(last *time.Time, interval time.Duration) bool {
 		*last = time.Now()
 	}
 	return due
-}
-
-// SpendOnCheck calls check with a time limit, unless the topic's checks have used up their time.
-func (f *Finder) SpendOnCheck(t *metadata.Topic, check func(Query)) {
-	if f.update(t, func(w *watched) bool {
-		if renew(&w.budgeted, budgetInterval) {
-			w.spent = 0
-		}
-		return w.spent < checkBudget
-	}) {
-		began := time.Now()
-		check(Query{Limit: checkBudget})
-		f.update(t, func(w *watched) bool { w.spent += time.Since(began); return true })
-	}
-}
-
-// RefundChecks gives the topic's checks all their time again.
-func (f *Finder) RefundChecks(t *metadata.Topic) {
-	f.update(t, func(w *watched) bool { w.spent = 0; return true })
 }
 
 // ShouldLog limits the warnings about a topic in the broker's log.
