@@ -140,7 +140,7 @@ func TestOffsetsAgreeWithKafkaAfterCompactionAndARestore(t *testing.T) {
 		t.Fatalf("got %v, want four compacted records, and one after a jump", listPlaces(all))
 	}
 	restored.wantKafkaView(1)
-	restored.wantOutput("was lost", 0, "consume", "t", "--from", lost, "--exit-at-end")
+	restored.wantOutput("was lost", 8, "consume", "t", "--from", lost, "--exit-at-end")
 	restored.wantOutput("DATA_LOST", 8, "consume", "t", "--from", lost, "--exit-at-end", "--fail-on-gap")
 }
 

@@ -60,7 +60,8 @@ the last line on stderr has the cursor from which to resume.
 
 Exit code 7 means an interrupt before the requested end. 8 means that the output
 can be incomplete: there was a gap or a damaged batch, or a filter has met
-records that it could not decode.`
+records that it could not decode. The end that a restore has lost counts only
+with --from, --cursor-file or --group.`
 
 func newConsume(std terminal.Streams) *cobra.Command {
 	f := consumeFlags{merge: flags.NewChoice("", "time", "arrival")}
@@ -215,6 +216,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	template.session = s
 	template.std = std
 	template.cursors = cursors
+	template.isFresh = f.cursorFile == "" && f.group == "" && template.config.From == client.Earliest()
 	template.write = func(_ *client.Record, line []byte) error { return out.Write(line) }
 	template.flush = out.FlushNow
 	sorted := merger{memory: mergeMemory}

@@ -27,7 +27,7 @@ oldest first. The broker scans only the ranges that can hold the key.
 
 The output formats are those of consume. Exit code 3 means that the topic or the
 record does not exist. An incomplete lookup has another exit code, which is 8 if
-it has passed lost records.
+it has passed lost records, other than the end that a restore has lost.
 
 If the last record is a tombstone, the exit code is 3 too, except with
 --history. The tombstone is printed only with -o json or --format, where %i is
@@ -87,7 +87,7 @@ finds text that JSON has escaped. An empty TEXT matches every value.
 
 The output formats are those of consume. Exit code 3 means that the topic does
 not exist or that no record matches, and 7 that the search was interrupted. 8
-means that it has passed records that are lost or that it could not decode.`,
+means that it has passed lost records, as for get, or undecodable ones.`,
 		Example: "  malachi search logs req-4711 -n 1\n" +
 			"  malachi search logs timeout --from -1h --key-prefix api- --format '%t %k %v'",
 		Args:              flags.TopicAnd("text", 1),
@@ -213,9 +213,7 @@ func (f *finder) search(
 }
 
 func (f *finder) reportGap(g client.Gap) {
-	// A loss of unknown size is where a restore or a recovery has continued the topic. All later
-	// writes have built on the surviving records, so those give the right result.
-	if isRestart := g.Lost && g.Offsets < 0; !isRestart {
+	if !isRestart(g) {
 		f.gaps++
 	}
 	f.clearProgress()

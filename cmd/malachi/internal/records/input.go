@@ -31,7 +31,7 @@ type input struct {
 	template  client.Record  // key, headers and partition of all records
 	schemas   *schemaEncoder // may be nil
 
-	hasTextKey bool // the last record in JSON has not given its key as bytes
+	hasTextKey bool // the last record has a key that is neither given as bytes nor resolved
 }
 
 // errBlank marks a line that is ignored.
@@ -140,7 +140,8 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if err != nil {
 		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
-	_, in.hasTextKey = m.GetKey().GetForm().(*v1.Payload_Text)
+	_, isBytes := m.GetKey().GetForm().(*v1.Payload_Data)
+	in.hasTextKey = b.Key != nil && !isBytes
 	r := client.Record{
 		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
 		Tombstone: b.Tombstone, ToPartition: cmp.Or(m.ToPartition, in.template.ToPartition),

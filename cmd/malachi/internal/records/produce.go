@@ -90,7 +90,7 @@ In a partitioned topic, --tombstone deletes the key in every partition that
 holds it, or only in the one that --partition names.
 
 If the topic's keys have schemas, --tombstone scans the topic, and deletes the
-key in every encoding. With --key-schema or a condition, it deletes only one.
+key in every encoding. With --key-schema, it deletes only one.
 
 With --if-last or --if-absent, all lines need the same key, and are stored
 together or not at all. The command prints their IDs. If the condition is false,
@@ -262,6 +262,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 		interactive: terminal.Is(from),
 		resolvesKey: f.tombstone && !f.conditional.isRequested() && f.schemas.keySubject == "",
 	}
+	in.hasTextKey = f.tombstone && !j.resolvesKey
 	if f.tombstone && f.schemas.keySubject != "" && !f.conditional.isRequested() {
 		terminal.Say(std.Err, "malachi: --key-schema deletes only this encoding of the key: omit it to delete all")
 	}

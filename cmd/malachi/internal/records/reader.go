@@ -36,6 +36,7 @@ type reader struct {
 	write   func(r *client.Record, line []byte) error
 	flush   func() error
 	cursors *cursorFile // nil disables periodic saves
+	isFresh bool        // no earlier run can have read records that are now lost
 
 	topic    string
 	consumer *client.Consumer
@@ -102,8 +103,14 @@ func readTopics(ctx context.Context, topics []string, template reader, from *cur
 	return readers, all.Wait()
 }
 
+// isRestart reports whether a gap is where a restore or a recovery has continued the topic. All
+// later writes have built on the surviving records, so those alone are a consistent history.
+func isRestart(g client.Gap) bool { return g.Lost && g.Offsets < 0 }
+
 func (r *reader) reportGap(g client.Gap) {
-	r.gaps++
+	if !r.isFresh || !isRestart(g) {
+		r.gaps++
+	}
 	terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g))
 }
 

@@ -58,9 +58,9 @@ func (j *job) findForms(ctx context.Context, key []byte) (client.ResolvedKey, er
 	return found, tombstoneHints.Explain("the key was not deleted", err)
 }
 
-// checkTombstone refuses a tombstone in JSON whose key is text, if it would miss the key's values
-// because they have a schema. The line can be a copy of another topic's tombstone, so it must not
-// delete more than its own bytes.
+// checkTombstone refuses a tombstone in JSON or with a condition, if it would miss the key's values
+// because they have a schema. It must not delete more than its own bytes: a line can be a copy of
+// another topic's tombstone, and a condition is about one stored key.
 func (j *job) checkTombstone(ctx context.Context, r *client.Record) error {
 	if !r.Tombstone || !j.input.hasTextKey || j.hasPlainKeys || codec.HasEncodedKey(r) {
 		return nil
@@ -76,7 +76,7 @@ func (j *job) checkTombstone(ctx context.Context, r *client.Record) error {
 	j.hasPlainKeys = !found.HasEncodedKeys
 	if slices.ContainsFunc(found.Forms, func(f *v1.KeyForm) bool { return !bytes.Equal(f.GetKey(), r.Key) }) {
 		return exit.Usage("the tombstone would not delete its key, which has a schema in %s: add --key-schema, or "+
-			"delete all encodings with --key and --tombstone (%s)", j.topic, exactKeyHint)
+			"delete all encodings with only --key and --tombstone (%s)", j.topic, exactKeyHint)
 	}
 	return nil
 }
