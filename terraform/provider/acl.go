@@ -238,8 +238,8 @@ func (a *acl) Create(ctx context.Context, req resource.CreateRequest, resp *reso
 	}
 	a.cluster.markManaged(createdACL, m.key()) // before the call: see Delete
 	a.create(ctx, m, &resp.Diagnostics)
-	// An unconfirmed DENY ACL stays out of the state too. Terraform would taint it there, and the next
-	// apply would delete it before creating it again.
+	// An unconfirmed DENY ACL stays out of the state too. Terraform would taint it there, and the
+	// next apply would delete it before creating it again.
 	if !resp.Diagnostics.HasError() {
 		resp.State.Raw = req.Plan.Raw
 	}

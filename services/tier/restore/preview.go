@@ -62,7 +62,7 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
-	rawBytes, err := s.compareRawBytes(ctx, url, cluster, want)
+	rawBytes, err := s.compareRawBytes(ctx, url, cluster, src, want)
 	if err != nil {
 		return nil, err
 	}

@@ -2,7 +2,6 @@ package restore
 
 import (
 	"context"
-	"errors"
 	"slices"
 
 	"github.com/malachilog/malachi/internal/schema"
@@ -25,16 +24,10 @@ type rawBytes struct {
 }
 
 func (s *Service) compareRawBytes(
-	ctx context.Context, url string, cluster storage.ClusterID, want Options,
+	ctx context.Context, url string, cluster storage.ClusterID, src sourcePolicies, want Options,
 ) (rawBytes, error) {
 	if cluster == s.buckets.Cluster {
 		return rawBytes{}, nil
-	}
-	src, err := s.readPolicies(ctx, url, cluster)
-	if errors.Is(err, storage.ErrCorrupt) { // the restore reports that
-		return rawBytes{}, nil
-	} else if err != nil {
-		return rawBytes{}, err
 	}
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {

@@ -25,7 +25,6 @@
 package restore
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -536,19 +535,10 @@ func (s *Service) Topic(
 	if err != nil {
 		return r, err
 	}
-	rawBytes, err := s.compareRawBytes(ctx, url, cluster, want)
-	if err != nil {
-		return r, err
-	}
-	if why := cmp.Or(conflicts.explain(&r), rawBytes.explain(&r)); why != "" {
+	if why := conflicts.explain(&r); why != "" {
 		return r, fmt.Errorf("%s: %w", why, storage.ErrConflict)
 	}
-	if rawBytes.adopt != 0 {
-		if err := s.deps.ControlPlane.AdoptRawBytesTime(ctx, rawBytes.adopt); err != nil {
-			return r, err
-		}
-	}
-	if err := s.restoreDependencies(ctx, url, cluster, &r); err != nil {
+	if err := s.restoreDependencies(ctx, url, cluster, want, &r); err != nil {
 		return r, err
 	}
 	r.noteSubjects(s.topics.CachedState(), want.As)
@@ -584,12 +574,9 @@ func (s *Service) Topic(
 // restoreDependencies restores the schemas and the policy of a planned topic, and binds the topic
 // to a policy. This precedes the import, because consumers and retention act on the topic as soon
 // as it is visible, and it must keep what it kept in the source (INV-F2).
-func (s *Service) restoreDependencies(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable) error {
-	notices, err := s.restoreSchemas(ctx, url, cluster, false)
-	if err != nil {
-		return err
-	}
-	r.addNote(strings.Join(notices, "; "))
+func (s *Service) restoreDependencies(
+	ctx context.Context, url string, cluster storage.ClusterID, want Options, r *Restorable,
+) error {
 	src, err := s.readPolicies(ctx, url, cluster)
 	if errors.Is(err, storage.ErrCorrupt) {
 		r.addNote("the source's policies are unreadable: " + err.Error())
@@ -598,6 +585,23 @@ func (s *Service) restoreDependencies(ctx context.Context, url string, cluster s
 	if err != nil {
 		return err
 	}
+	rawBytes, err := s.compareRawBytes(ctx, url, cluster, src, want)
+	if err != nil {
+		return err
+	}
+	if why := rawBytes.explain(r); why != "" {
+		return fmt.Errorf("%s: %w", why, storage.ErrConflict)
+	}
+	if rawBytes.adopt != 0 {
+		if err := s.deps.ControlPlane.AdoptRawBytesTime(ctx, rawBytes.adopt); err != nil {
+			return err
+		}
+	}
+	notices, err := s.restoreSchemas(ctx, url, cluster, false)
+	if err != nil {
+		return err
+	}
+	r.addNote(strings.Join(notices, "; "))
 	if err := s.restorePolicyOf(ctx, src, r); err != nil {
 		return err
 	}

@@ -320,7 +320,7 @@ func (s *Session) connect(cfg client.Config) (_ *Session, err error) {
 	return s, nil
 }
 
-// WithToken opens another session to the same servers, which sends a credential to only one cluster.
+// WithToken opens another session to the same servers. It sends a credential to only one cluster.
 func (s *Session) WithToken(token, cluster string) (*Session, error) {
 	cfg := s.cfg
 	cfg.Credential, cfg.Cluster = client.StaticCredential(token), cluster
