@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // LevelError rejects an operation that needs a higher feature level. It wraps storage.ErrConflict.
@@ -43,15 +45,43 @@ func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error
 }
 
 // RaiseLevel raises the feature level. Every broker, even an offline one, must have advertised
-// support. It is idempotent. Errors: storage.ErrConflict (a broker has not, or a policy is invalid
-// at that level), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// support. It is idempotent. Errors: storage.ErrConflict (a broker has not, or a policy must
+// change first), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 	st, err := c.core.readRoot(ctx)
+	if err == nil {
+		err = c.core.checkOverridesStay(ctx, st, to)
+	}
 	if err == nil {
 		err = c.core.raiseLevel(ctx, st, to)
 	}
 	if err != nil {
 		return fmt.Errorf("raise the feature level to %d: %w", to, err)
+	}
+	return nil
+}
+
+// checkOverridesStay refuses a raise that would end a retention which a topic's own overrides ask
+// for. They can depend on the inherited retention that storage.LevelImpliedInAll turns off.
+func (c *Core) checkOverridesStay(ctx context.Context, st *root.State, to storage.Level) error {
+	next, _ := st.DryRun(&root.SetLevel{Expect: st.Level, To: to})
+	if slices.EqualFunc(st.Policies, next.Policies, func(a, b root.NamedPolicy) bool { return a.Version == b.Version }) {
+		return nil
+	}
+	all, err := c.ReadAll(ctx)
+	if err != nil {
+		return err
+	}
+	for t := range all.Topics() {
+		own := t.Overrides
+		before, _ := st.PolicyOf(t)
+		after, _ := next.PolicyOf(t)
+		keepsMore := after.RetentionMaxAge != before.RetentionMaxAge || after.RetentionMaxBytes != before.RetentionMaxBytes
+		if keepsMore && (own.Cleanup&override.Delete != 0 || own.Millis.IsSet || own.Bytes.IsSet) {
+			return fmt.Errorf("the records of topic %s would stop expiring, because its policy %s would stop "+
+				"inheriting a retention: first give that policy a retention of its own, or turn it off: %w",
+				t.Name, t.Policy, storage.ErrConflict)
+		}
 	}
 	return nil
 }

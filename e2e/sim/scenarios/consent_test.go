@@ -1,6 +1,7 @@
 package scenarios
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // createPartitions returns the code of Kafka's call.
@@ -192,6 +194,28 @@ func TestDeletionWaitsForTheErasuresOfATable(t *testing.T) {
 		f.expect(0, "topic delete t --yes")
 		f.expect(0, "topic delete --yes --accept unread-erasures "+other)
 	})
+}
+
+func TestRaiseEndsNoRetentionThatATopicHasAskedFor(t *testing.T) {
+	for _, overrides := range []string{"retention.ms=20000", "cleanup.policy=delete"} {
+		t.Run(overrides, func(t *testing.T) {
+			simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelImpliedInAll - 1}, func(f *fixture) {
+				f.expect(0, "policy update default --retention-max-age 6d --yes")
+				f.expect(0, "policy create table --compaction on --yes")
+				f.expect(0, "policy update table --retention-max-age inherit --yes")
+				f.expect(0, "topic create t --policy table --yes --override "+overrides)
+				before := f.readTopic(topic).GetKeeps()
+
+				raise := fmt.Sprint("cluster level ", storage.LevelImpliedInAll)
+				f.expect(5, raise, "topic t would stop expiring")
+				f.expect(0, "policy update table --retention-max-age 6d --yes")
+				f.expect(0, raise)
+				if got := f.readTopic(topic).GetKeeps(); got != before {
+					f.t.Errorf("the topic keeps %s, want %s", got, before)
+				}
+			})
+		})
+	}
 }
 
 func TestDeletionWaitsForACommittedTransaction(t *testing.T) {
