@@ -54,6 +54,7 @@ var scriptCommands = []struct {
 	{"topic override kept retention.ms=60000 --yes", 5, ""},
 	{"topic update events --kafka-partitions 0", 2, ""},
 	{"topic update orders --ranges 2 --label team=shop", 0, "team=shop"},
+	{"topic bind kept month", 0, ""},
 	{"topic update kept --deletion-protection=false", 0, ""},
 	{"topic list", 0, "orders"},
 	{"get orders k2", 0, "two"},
@@ -143,6 +144,13 @@ func TestKeysDoNotMoveUncheckedWithMixedVersions(t *testing.T) {
 		}
 		if code, all := run("topic update users --kafka-partitions 0 --yes"); code != 5 {
 			t.Errorf("the conversion exits with %d, want 5:\n%s", code, all)
+		}
+		run("policy create week --retention-max-age 7d")
+		run("topic create held --deletion-protection")
+		run("topic bind held week")
+		run("topic update held --deletion-protection=false")
+		if _, all := run("topic describe held"); !strings.Contains(all, "Deletion is held") {
+			t.Errorf("the hold has ended with the protection:\n%s", all)
 		}
 	})
 }

@@ -115,8 +115,9 @@ func (s *Service) awaitCommits(ctx context.Context, t *metadata.Topic, req *v1.D
 		err = s.awaitPublished(ctx, table.ListCommitsIn(t.UID))
 	}
 	if err != nil {
-		return fmt.Errorf("a committed transaction may still be writing to it: retry, or give up that part of the "+
-			"transaction with `malachi topic delete %s --now`: %w", t.Name, storage.ErrUnavailable)
+		return fmt.Errorf("a committed transaction may still be writing to it: retry, or see `malachi transaction "+
+			"list` for what blocks it; --now does not wait, but an undelete then lacks all records that are not "+
+			"uploaded: %w", storage.ErrUnavailable)
 	}
 	return nil
 }

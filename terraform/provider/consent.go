@@ -31,30 +31,36 @@ func (m topicModel) listAccepted() (words []string) {
 }
 
 // checkAccepted fails a plan whose apply the broker would refuse for a lack of consent.
-func (c *cluster) checkAccepted(ctx context.Context, accept []string, risks []*v1.Risk) error {
-	for _, risk := range risks {
-		if word := risk.GetAccept(); word != "" && !consent.Allows(accept, word) {
+func (c *cluster) checkAccepted(
+	ctx context.Context, update *v1.UpdateTopicRequest, preview *v1.PreviewTopicResponse,
+) error {
+	// An older broker ends a hold with the protection, and names some risks without their words.
+	unprotects := update.DeletionProtection != nil && !update.GetDeletionProtection()
+	reliesOnCheck := unprotects && preview.GetReductions().GetCount() > 0
+	for _, risk := range preview.GetRisks() {
+		if word := risk.GetAccept(); word != "" && !consent.Allows(update.GetAccept(), word) {
 			return fmt.Errorf("%s. To proceed anyway, apply accept = [%q] in the topic", risk.GetText(), word)
 		}
-		// An older broker names these risks without their words.
 		if risk.GetKind() == v1.Risk_MOVES_KEYS || risk.GetKind() == v1.Risk_INVALIDATES_OFFSETS {
-			_, err := callWithRetry(ctx, c, callTimeout, "update topic",
-				func(ctx context.Context) (struct{}, error) { return struct{}{}, c.CheckConsent(ctx) })
-			if err != nil {
-				return err
-			}
+			reliesOnCheck = true
 		}
 	}
-	return nil
+	if !reliesOnCheck {
+		return nil
+	}
+	_, err := callWithRetry(ctx, c, callTimeout, "update topic",
+		func(ctx context.Context) (struct{}, error) { return struct{}{}, c.CheckConsent(ctx) })
+	return err
 }
 
 // checkDeletion is checkAccepted for the deletion of a topic, which uses the state's consent.
 func (c *cluster) checkDeletion(ctx context.Context, now topicModel) error {
-	call := &v1.PreviewTopicRequest{Update: &v1.UpdateTopicRequest{Name: now.Name.ValueString()}, Deletion: true}
+	update := &v1.UpdateTopicRequest{Name: now.Name.ValueString(), Accept: now.listAccepted()}
+	call := &v1.PreviewTopicRequest{Update: update, Deletion: true}
 	preview, err := callWithRetry(ctx, c, callTimeout, "preview the deletion",
 		func(ctx context.Context) (*v1.PreviewTopicResponse, error) { return c.Admin().PreviewTopic(ctx, call) })
 	if err != nil {
 		return nil //nolint:nilerr // the apply is checked anyway, and a broker of 0.8.0 has no such preview
 	}
-	return c.checkAccepted(ctx, now.listAccepted(), preview.GetRisks())
+	return c.checkAccepted(ctx, update, preview)
 }

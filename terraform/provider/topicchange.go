@@ -52,7 +52,7 @@ func (c *cluster) checkTopicChange(ctx context.Context, change topicChange, diag
 	preview, err := callWithRetry(ctx, c, callTimeout, "preview topic",
 		func(ctx context.Context) (*v1.PreviewTopicResponse, error) { return c.Admin().PreviewTopic(ctx, call) })
 	if err == nil {
-		err = c.checkAccepted(ctx, change.update.GetAccept(), preview.GetRisks())
+		err = c.checkAccepted(ctx, change.update, preview)
 	}
 	if err != nil && reasonOf(err) != v1.Reason_POLICY_NOT_FOUND { // planBind has warned of that
 		diags.AddError(errorText(err), "")

@@ -352,9 +352,11 @@ Existing records stay in their partitions. A topic with records therefore needs
 	return cmd
 }
 
-// confirmTopicUpdate reviews a change of the partitions or the partitioner.
+// confirmTopicUpdate reviews a change of the partitions or the partitioner, or the removal of the
+// protection.
 func confirmTopicUpdate(r *review, s *session.Session, req *v1.UpdateTopicRequest) error {
-	if req.KafkaPartitions == nil && req.Partitioner == nil {
+	unprotects := req.DeletionProtection != nil && !req.GetDeletionProtection()
+	if req.KafkaPartitions == nil && req.Partitioner == nil && !unprotects {
 		return nil
 	}
 	previewed, err := r.previewTopic(req)
@@ -368,8 +370,9 @@ func confirmTopicUpdate(r *review, s *session.Session, req *v1.UpdateTopicReques
 	reportRisks(r.std, slices.DeleteFunc(slices.Clone(previewed.GetRisks()), func(risk *v1.Risk) bool {
 		return risk.GetAccept() == "" || !consent.Allows(req.GetAccept(), risk.GetAccept())
 	}))
-	// An older broker names these risks, but would not refuse the change.
-	if slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool {
+	// An older broker names these risks, but would not refuse the change. It also ends a hold with
+	// the protection.
+	if (unprotects && previewed.GetReductions().GetCount() > 0) || slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool {
 		return r.GetKind() == v1.Risk_MOVES_KEYS || r.GetKind() == v1.Risk_INVALIDATES_OFFSETS
 	}) {
 		if err := s.CheckConsent(r.cmd.Context()); err != nil {
