@@ -65,7 +65,8 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 // for. They can depend on the inherited retention that storage.LevelImpliedInAll turns off.
 func (c *Core) checkOverridesStay(ctx context.Context, st *root.State, to storage.Level) error {
 	next, _ := st.DryRun(&root.SetLevel{Expect: st.Level, To: to})
-	if slices.EqualFunc(st.Policies, next.Policies, func(a, b root.NamedPolicy) bool { return a.Version == b.Version }) {
+	isUnchanged := func(a, b root.NamedPolicy) bool { return a.Version == b.Version }
+	if slices.EqualFunc(st.Policies, next.Policies, isUnchanged) {
 		return nil
 	}
 	all, err := c.ReadAll(ctx)
@@ -76,7 +77,8 @@ func (c *Core) checkOverridesStay(ctx context.Context, st *root.State, to storag
 		own := t.Overrides
 		before, _ := st.PolicyOf(t)
 		after, _ := next.PolicyOf(t)
-		keepsMore := after.RetentionMaxAge != before.RetentionMaxAge || after.RetentionMaxBytes != before.RetentionMaxBytes
+		keepsMore := after.RetentionMaxAge != before.RetentionMaxAge ||
+			after.RetentionMaxBytes != before.RetentionMaxBytes
 		if keepsMore && (own.Cleanup&override.Delete != 0 || own.Millis.IsSet || own.Bytes.IsSet) {
 			return fmt.Errorf("the records of topic %s would stop expiring, because its policy %s would stop "+
 				"inheriting a retention: first give that policy a retention of its own, or turn it off: %w",

@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
 )
 
 // recoveryNode implements recovery.Node, which documents the methods.
@@ -18,6 +19,15 @@ func (c recoveryNode) CachedVnode(v uint32) *metadata.View { return c.cachedVnod
 
 func (c recoveryNode) Apply(ctx context.Context, cmd root.Command) error {
 	return c.applyRoot(ctx, cmd)
+}
+
+// RaiseLevel does not examine the topics, because it repeats a raise that the cluster has made.
+func (c recoveryNode) RaiseLevel(ctx context.Context, to storage.Level) error {
+	st, err := c.readRoot(ctx)
+	if err != nil {
+		return err
+	}
+	return c.raiseLevel(ctx, st, to)
 }
 
 func (c recoveryNode) MachineOf(shard uint64) raft.MachineFactory {

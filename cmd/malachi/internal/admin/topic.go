@@ -372,9 +372,10 @@ func confirmTopicUpdate(r *review, s *session.Session, req *v1.UpdateTopicReques
 	}))
 	// An older broker names these risks, but would not refuse the change. It also ends a hold with
 	// the protection.
-	if (unprotects && previewed.GetReductions().GetCount() > 0) || slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool {
-		return r.GetKind() == v1.Risk_MOVES_KEYS || r.GetKind() == v1.Risk_INVALIDATES_OFFSETS
-	}) {
+	if (unprotects && previewed.GetReductions().GetCount() > 0) ||
+		slices.ContainsFunc(previewed.GetRisks(), func(r *v1.Risk) bool {
+			return r.GetKind() == v1.Risk_MOVES_KEYS || r.GetKind() == v1.Risk_INVALIDATES_OFFSETS
+		}) {
 		if err := s.CheckConsent(r.cmd.Context()); err != nil {
 			return exit.Failed(r.cmd.Context(), s.Server, "update topic", err)
 		}
