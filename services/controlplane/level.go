@@ -79,7 +79,8 @@ func (c *Core) checkOverridesStay(ctx context.Context, st *root.State, to storag
 		after, _ := next.PolicyOf(t)
 		keepsMore := after.RetentionMaxAge != before.RetentionMaxAge ||
 			after.RetentionMaxBytes != before.RetentionMaxBytes
-		if keepsMore && (own.Cleanup&override.Delete != 0 || own.Millis.IsSet || own.Bytes.IsSet) {
+		hasLimit := (own.Millis.IsSet && own.Millis.Value >= 0) || (own.Bytes.IsSet && own.Bytes.Value >= 0)
+		if keepsMore && (hasLimit || own.Cleanup&override.Delete != 0) {
 			return fmt.Errorf("the records of topic %s would stop expiring, because its policy %s would stop "+
 				"inheriting a retention: first give that policy a retention of its own, or turn it off: %w",
 				t.Name, t.Policy, storage.ErrConflict)

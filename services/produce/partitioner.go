@@ -147,7 +147,7 @@ func (s *Service) checkAgreement(
 		}
 	}
 	if !found.Complete {
-		// A retry continues the search, unless the topic has many misplaced keys.
+		// A retry continues the search, unless the topic has many misplaced keys, or this is one.
 		s.warn(ctx, t, s.describeMisplaced(t))
 		return "", rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"topic": t.Name},
 			"the search for this write's keys in other partitions did not finish: retry, or name %s if the "+

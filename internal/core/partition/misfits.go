@@ -38,8 +38,9 @@ func (t Topic) DescribeMisplaced(name string) string {
 	advice := fmt.Sprintf("no partitioner fits all of its writers, so give them the same one, and name it with "+
 		"`malachi topic update %s --partitioner NAME --accept moved-keys`", name)
 	if p, found := t.FindFitting(); found && p != t.Partitioner {
-		advice = fmt.Sprintf("%s fits those keys, so run "+
-			"`malachi topic update %s --partitioner %[1]s --accept moved-keys`", p, name)
+		advice = fmt.Sprintf("%s fits those keys, so if its Kafka producers use it, run "+
+			"`malachi topic update %s --partitioner %[1]s --accept moved-keys`, and otherwise name %[3]s",
+			p, name, t.Partitioner)
 	} else if found {
 		advice = fmt.Sprintf("name the partitioner of its Kafka producers with `malachi topic update %s "+
 			"--partitioner NAME --accept moved-keys`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for "+

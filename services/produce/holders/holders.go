@@ -213,7 +213,7 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 			wanted[string(key)] = true
 		}
 	}
-	known := s.loadKnown(id).without(wanted)
+	known := s.loadKnown(id).since(r.FirstVisible()).without(wanted)
 	if len(known.strays) > 0 {
 		s.sawStray.Store(true)
 	}
@@ -223,7 +223,7 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 			return
 		}
 		if isListed && s.isOutsideHome(r, rec.Key) {
-			isListed = known.addStray(rec.Key)
+			isListed = known.addStray(rec.Key, origin.decoder.Offset())
 			s.sawStray.Store(true)
 		}
 		if wanted[string(rec.Key)] {

@@ -13,8 +13,16 @@ const maxStrays = 16
 type knownPart struct {
 	end    storage.Offset
 	strays []storage.Position
-	// orderlyEnd is an offset before which there is no such key. It is valid if there are strays.
-	orderlyEnd storage.Offset
+	// If there are strays, their records lie from orderlyEnd to lastStray.
+	orderlyEnd, lastStray storage.Offset
+}
+
+// since empties the list once all of its records have expired or were trimmed.
+func (k knownPart) since(firstVisible storage.Offset) knownPart {
+	if k.lastStray < firstVisible {
+		k.strays = nil
+	}
+	return k
 }
 
 // without returns the longest known part that has none of these keys. Two keys can have the same
@@ -32,7 +40,8 @@ func (k knownPart) without(keys map[string]bool) knownPart {
 }
 
 // addStray lists a key of the batch that follows end. It returns false if the list is full.
-func (k *knownPart) addStray(key []byte) bool {
+func (k *knownPart) addStray(key []byte, at storage.Offset) bool {
+	k.lastStray = at
 	position := storage.PositionOfKey(key)
 	switch {
 	case slices.Contains(k.strays, position):

@@ -10,6 +10,15 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
+func TestStrayKeysAreForgottenOnlyAfterTheirLastRecord(t *testing.T) {
+	k := knownPart{end: 9}
+	k.addStray([]byte("a"), 3)
+	k.addStray([]byte("a"), 5)
+	if kept, dropped := k.since(5), k.since(6); len(kept.strays) != 1 || len(dropped.strays) != 0 || dropped.end != 9 {
+		t.Errorf("got %+v and %+v, want the key only in the first", kept, dropped)
+	}
+}
+
 func TestSearchSkipsWhatHasOnlyOtherStrayKeys(t *testing.T) {
 	topic := newTopic(t, 2)
 	var homes [2][][]byte

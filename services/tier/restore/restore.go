@@ -577,15 +577,14 @@ func (s *Service) Topic(
 func (s *Service) restoreDependencies(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options, r *Restorable,
 ) error {
+	var rawBytes rawBytes
 	src, err := s.readPolicies(ctx, url, cluster)
 	if errors.Is(err, storage.ErrCorrupt) {
 		r.addNote("the source's policies are unreadable: " + err.Error())
 		src, err = newSourcePolicies(&manifest.Cluster{}), nil
+	} else if err == nil {
+		rawBytes, err = s.compareRawBytes(ctx, url, cluster, src, want)
 	}
-	if err != nil {
-		return err
-	}
-	rawBytes, err := s.compareRawBytes(ctx, url, cluster, src, want)
 	if err != nil {
 		return err
 	}
