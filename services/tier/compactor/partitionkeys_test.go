@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -354,7 +355,10 @@ type slowAppender struct {
 func (a *slowAppender) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (compaction.Appended, error) {
-	<-time.After(time.Second)
+	// The background loop calls it too, and must end with its broker.
+	if err := pause.For(ctx, time.Second); err != nil {
+		return compaction.Appended{}, err
+	}
 	if r.Partition.Number == a.blocked {
 		return compaction.Appended{}, storage.ErrUnavailable
 	}
