@@ -138,6 +138,8 @@ func tiering() dashboard {
 					line("compaction", highest(gauge("malachi_compaction_lag_seconds"))),
 					line("erasure", highest(gauge("malachi_erasure_oldest_incomplete_seconds")))).
 					describe("How long a pass has been due, and the age of the oldest incomplete erasure."),
+				graph("Failed erasures", "ops", line("failures", sum(eventRate("malachi_erasure_failures_total")))).
+					describe("Searches that have found records which they could not erase. Repeat such an erasure."),
 				graph("Compaction traffic", "Bps",
 					line("read", sum(rate("malachi_compaction_read_bytes_total"))),
 					line("written", sum(rate("malachi_compaction_written_bytes_total")))),

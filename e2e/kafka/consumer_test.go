@@ -52,7 +52,7 @@ func (c *cluster) createPartitioned(topic string, n int32) {
 
 func (c *cluster) repartition(topic string, n int32) {
 	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{
-		Name: topic, KafkaPartitions: &n, Accept: []string{"moved-keys"},
+		Name: topic, KafkaPartitions: &n, Accept: []string{"all"},
 	})
 	for _, b := range c.Brokers { // so that each one's cache has the change
 		testcluster.Call(c.t, c.Client(b).Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})

@@ -220,7 +220,7 @@ func TestTombstoneAfterPartitionsWereAdded(t *testing.T) {
 
 func (c *cluster) setPartitions(n int32) {
 	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{
-		Name: "t", KafkaPartitions: &n, Accept: []string{"moved-keys"},
+		Name: "t", KafkaPartitions: &n, Accept: []string{"all"},
 	})
 }
 

@@ -336,7 +336,7 @@ func TestTopicBecomesElasticBetweenTransactions(t *testing.T) {
 	runWithBothProtocols(t, func(t *testing.T, c *cluster, protocol kgo.Opt, _ bool) {
 		convert := func(partitions int32) error {
 			_, err := c.native.Admin().UpdateTopic(t.Context(),
-				&v1.UpdateTopicRequest{Name: "out", KafkaPartitions: &partitions, Accept: []string{"moved-keys"}})
+				&v1.UpdateTopicRequest{Name: "out", KafkaPartitions: &partitions, Accept: []string{"all"}})
 			return err
 		}
 		check(t, convert(5))

@@ -60,7 +60,7 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 			return rootMachine{root.New(storage.CurrentLevel)}
 		}, &intrav1.RootCommand{},
 			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split",
-				"change_access", "set_sealing_key", "restore_users", "raise_factor"}},
+				"change_access", "set_sealing_key", "restore_users", "raise_factor", "adopt_raw_bytes_time"}},
 		"0.1.0-metadata": {func() replayable {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},

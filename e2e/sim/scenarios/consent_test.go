@@ -203,7 +203,7 @@ func TestRaiseEndsNoRetentionThatATopicHasAskedFor(t *testing.T) {
 				f.expect(0, "policy update default --retention-max-age 6d --yes")
 				f.expect(0, "policy create table --compaction on --yes")
 				f.expect(0, "policy update table --retention-max-age inherit --yes")
-				f.expect(0, "topic create t --policy table --yes --override "+overrides)
+				f.expect(0, "topic create t --policy table --override "+overrides)
 				before := f.readTopic(topic).GetKeeps()
 
 				raise := fmt.Sprint("cluster level ", storage.LevelImpliedInAll)

@@ -71,7 +71,7 @@ func (f *fixture) requireSameRecords(got, want []*kgo.Record) {
 func (f *fixture) setPartitions(n int32) {
 	f.t.Helper()
 	call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{
-		Name: topic, KafkaPartitions: &n, Accept: []string{"moved-keys"},
+		Name: topic, KafkaPartitions: &n, Accept: []string{"all"},
 	})
 	for _, b := range f.Running() {
 		call(f, f.adminOf(b).DescribeTopic, &v1.DescribeTopicRequest{Name: topic})

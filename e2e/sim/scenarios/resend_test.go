@@ -30,7 +30,7 @@ func (f *fixture) changePlacement(to string) {
 	}
 	if n, err := strconv.Atoi(to); err == nil {
 		req = &v1.UpdateTopicRequest{
-			Name: topic, KafkaPartitions: new(int32(n)), Accept: []string{"moved-keys"},
+			Name: topic, KafkaPartitions: new(int32(n)), Accept: []string{"all"},
 		}
 	}
 	call(f, f.admin().UpdateTopic, req)

@@ -3,6 +3,7 @@ package records
 import (
 	"bytes"
 	"cmp"
+	"encoding/json"
 	"errors"
 	"io"
 	"slices"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/storage"
@@ -31,7 +31,7 @@ type input struct {
 	template  client.Record  // key, headers and partition of all records
 	schemas   *schemaEncoder // may be nil
 
-	hasTextKey bool // the last record has a key that is neither given as bytes nor resolved
+	hasTextKey bool // the last tombstone has a key that is neither given as bytes nor resolved
 }
 
 // errBlank marks a line that is ignored.
@@ -116,6 +116,12 @@ func (in *input) parseContent(line []byte) (client.Record, error) {
 	return r, nil
 }
 
+// hasKeyInBase64 examines the line, because rpc.ParseRecord also returns a key in JSON as bytes.
+func hasKeyInBase64(line []byte) bool {
+	var record struct{ Key struct{ Data *string } }
+	return json.Unmarshal(line, &record) == nil && record.Key.Data != nil
+}
+
 // parseJSONRecord parses a malachi.v1.Record, as recordJSON writes it.
 func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if !utf8.Valid(line) {
@@ -140,8 +146,7 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if err != nil {
 		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
-	_, isBytes := m.GetKey().GetForm().(*v1.Payload_Data)
-	in.hasTextKey = b.Key != nil && !isBytes
+	in.hasTextKey = b.Tombstone && b.Key != nil && !hasKeyInBase64(line)
 	r := client.Record{
 		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
 		Tombstone: b.Tombstone, ToPartition: cmp.Or(m.ToPartition, in.template.ToPartition),
