@@ -80,7 +80,7 @@ class BaseConsumer:
         max_records: Maximum records per page.
         max_bytes: Maximum payload bytes per page.
         fail_on_gap: Raise DATA_TRIMMED or DATA_LOST instead of skipping a gap.
-        on_gap: Called when records no longer exist. By default, LOST is logged, and COMPACTED raises.
+        on_gap: Called for each gap. By default, LOST is logged, and COMPACTED raises.
         decode: Have the broker turn keys and values that have a schema into JSON text, which a
             filter's `contains` then searches. A filter's key still matches the stored bytes.
         cancel: Setting it makes the loop raise an error with the code CANCELED.
