@@ -180,7 +180,12 @@ func resolveAfterDamage(f *fixture, damage replicaDamage) {
 	}
 	for _, b := range damaged {
 		f.until("the decommission waits only for the segment", func() bool {
-			return slices.Equal(f.describeBroker(idOf(b)).GetWaits(), []string{"open segments with a replica on it: 1"})
+			// A leaving broker stops following the shards that it does not need, so it is not asked.
+			status := call(f, f.adminOf(s.replicas[0]).GetClusterStatus, &v1.GetClusterStatusRequest{})
+			return slices.ContainsFunc(status.GetBrokers(), func(got *v1.Broker) bool {
+				return got.GetId() == idOf(b) &&
+					slices.Equal(got.GetWaits(), []string{"open segments with a replica on it: 1"})
+			})
 		})
 	}
 	f.Kill(damaged...)
