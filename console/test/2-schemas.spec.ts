@@ -274,7 +274,7 @@ test("an erasure scans for rare encodings, covers older versions, and keeps othe
   await expect(ui.dialog).toContainText("Erasure 3 has started, for 2 encodings"); // and the plain key
 });
 
-test("an erasure warns of a version that the key does not fit", async ({ ui, cluster }) => {
+test("an erasure passes a version that the key does not fit, and warns of an absent key", async ({ ui, cluster }) => {
   const topic = "avro.misfit";
   await cluster.addTopic(topic);
   await register(cluster, `${topic}-key`, '"long"');
@@ -285,7 +285,7 @@ test("an erasure warns of a version that the key does not fit", async ({ ui, clu
   await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   await expect(ui.dialog).toContainText("Erasure 2 has started"); // version 2, and the plain key
-  await expect(ui.dialog).toContainText("does not fit schema");
+  await expect(ui.dialog).toContainText("has no record with this key");
 });
 
 test("an erasure keeps the schema's header, and does not move on to another type", async ({ ui, cluster }) => {

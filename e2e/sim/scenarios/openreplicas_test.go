@@ -180,7 +180,7 @@ func resolveAfterDamage(f *fixture, damage replicaDamage) {
 	}
 	for _, b := range damaged {
 		f.until("the decommission waits only for the segment", func() bool {
-			// A leaving broker stops following the shards that it does not need, so it is not asked.
+			// A leaving broker is not asked, because it follows only the shards that it needs.
 			status := call(f, f.adminOf(s.replicas[0]).GetClusterStatus, &v1.GetClusterStatusRequest{})
 			return slices.ContainsFunc(status.GetBrokers(), func(got *v1.Broker) bool {
 				return got.GetId() == idOf(b) &&
