@@ -46,7 +46,7 @@ func prepare(t *testing.T) string {
 		t.Skip("install Node.js and npm to run it")
 	}
 	if _, err := os.Stat("node_modules/oidc-provider"); err != nil {
-		install := exec.CommandContext(t.Context(), "npm", "ci", "--omit=dev", "--no-audit", "--no-fund")
+		install := exec.CommandContext(t.Context(), "npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund")
 		if out, err := install.CombinedOutput(); err != nil {
 			t.Fatalf("npm ci: %v\n%s", err, out)
 		}
