@@ -225,4 +225,6 @@ const (
 	LevelLateClaims Level = 24
 	// LevelConfluentBytes stores a value of the Avro schema "bytes" without a length prefix.
 	LevelConfluentBytes Level = 24
+	// LevelTornTopics records that a committed transaction has skipped a deleted topic.
+	LevelTornTopics Level = 24
 )

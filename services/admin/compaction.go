@@ -23,6 +23,7 @@ type Compactor interface {
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)
 	Erase(ctx context.Context, t *metadata.Topic, markerRetention time.Duration, keys ...compactor.Key) (uint64, error)
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
+	IsMarkerFinal(context.Context, *metadata.Topic) (bool, error)
 	ListTablesBeforeMarkers(context.Context, *metadata.Topic) ([]string, error)
 	MarkerRetention(t *metadata.Topic, stored storage.Time) time.Duration
 }

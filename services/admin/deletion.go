@@ -102,7 +102,7 @@ func limitDeletionWait(ctx context.Context) (context.Context, context.CancelFunc
 const commitPollInterval = 20 * time.Millisecond
 
 // awaitCommits waits until the committed transactions have stored their records and positions in a
-// topic. A publication skips a deleted topic, so an undelete would show a part of a transaction.
+// topic. A publication skips a deleted topic, so an undelete would need consent to tear them.
 func (s *Service) awaitCommits(ctx context.Context, t *metadata.Topic, req *v1.DeleteTopicRequest) error {
 	if t.Transactions == 0 || t.DeletionProtection || skipsFlush(req) {
 		return nil
@@ -206,7 +206,8 @@ func (s *Service) listDrains() (all []diagnosis.Drain) {
 
 // UndeleteTopic restores a deleted topic.
 func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error) {
-	if err := cmp.Or(validName(req.GetName()), validName(cmp.Or(req.GetAs(), req.GetName()))); err != nil {
+	as := cmp.Or(req.GetAs(), req.GetName())
+	if err := cmp.Or(validName(req.GetName()), validName(as), consent.Validate(req.GetAccept())); err != nil {
 		return nil, err
 	}
 	uid, err := parseOptionalUID(req.GetUid())
@@ -226,6 +227,7 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 	}()
 	want := restore.Options{
 		As:     req.GetAs(),
+		Accept: req.GetAccept(),
 		Allow:  s.deps.Buckets.Allow,
 		OnOpen: reads.acquireSource,
 	}

@@ -128,9 +128,12 @@ func (s *Service) selectForms(
 	case !isData:
 		// A search takes its key from the marker, which a mirror lacks.
 		hasLevel := s.deps.ControlPlane.CachedState().Level >= storage.LevelErasureScans
-		selected, err = resolver.SelectForErasure(ctx, keyforms.ErasureOptions{
+		o := keyforms.ErasureOptions{
 			AcceptUndecoded: req.GetAcceptUndecoded(), MaySearchLater: hasLevel && !t.IsMirror(),
-		})
+		}
+		if o.IsMarkerFinal, err = s.deps.Compactor.IsMarkerFinal(ctx, t); err == nil {
+			selected, err = resolver.SelectForErasure(ctx, o)
+		}
 	case req.GetDryRun():
 		selected.Forms = resolver.DescribeBytes(ctx)
 	}

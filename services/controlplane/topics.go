@@ -392,6 +392,19 @@ func (c Topics) EndDrain(ctx context.Context, cmd metadata.EndDrain) error {
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)
 }
 
+// TearTopic must succeed before a committed transaction ends without its part in a deleted topic.
+// Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+func (c Topics) TearTopic(ctx context.Context, name string, uid storage.TopicUID) error {
+	view, _, err := c.core.readTopic(ctx, name)
+	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+		return err
+	}
+	if !view.DrainOf(uid).HasAllCommits { // also below the command's feature level
+		return nil
+	}
+	return c.core.applyCommand(ctx, name, &metadata.TearTopic{Name: name, UID: uid})
+}
+
 // PurgeTopic ends the grace period of a deleted topic. Errors as ForgetTopic.
 func (c Topics) PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) error {
 	return c.core.applyCommand(ctx, name, &metadata.PurgeTopic{Name: name, UID: uid})

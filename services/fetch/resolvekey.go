@@ -65,7 +65,7 @@ func (s *Service) FindOtherForms(
 		return nil, err
 	}
 	if key == nil {
-		return nil, fmt.Errorf("the erase marker is gone: %w", storage.ErrConflict)
+		return nil, fmt.Errorf("the erase marker is gone: %w", compaction.ErrSharedBytes)
 	}
 	resolver := keyforms.New(ctx, s.NewKeySource(t), keyforms.Query{Topic: t.Name, Text: key})
 	return resolver.FindOtherForms(ctx, time.Unix(0, int64(marker.Time)))

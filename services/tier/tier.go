@@ -299,7 +299,7 @@ func New(cfg Config, deps Deps) *Service {
 	s.Restore = restore.New(restore.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
 		WriteManifest: s.Manifests.WriteTopic, AwaitAt: deps.AwaitAdoptionAt, Logger: log,
-		HasOpenRecords: s.hasOpenRecords, Seal: s.sealAndWait,
+		HasOpenRecords: s.hasOpenRecords, Seal: s.sealAndWait, ReadTransactions: deps.ReadTransactions,
 	})
 	s.Drain = drain.New(drain.Deps{
 		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, Disk: deps.Disk, Logger: log,

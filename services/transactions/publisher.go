@@ -35,7 +35,7 @@ type publisher struct {
 	record transaction.Record
 	// ticket holds a round's memory. page holds that of the last read, which can be all of others.
 	ticket, page *admission.Ticket
-	// skipped has the deleted topics that were logged.
+	// skipped has the deleted topics whose skip is recorded.
 	skipped map[storage.TopicUID]bool
 
 	done      chan struct{}
@@ -184,13 +184,14 @@ func (p *publisher) Append(ctx context.Context, outputs []transaction.Output) er
 	defer cancel()
 	batches := make([]produce.OwnBatch, 0, len(outputs))
 	for _, o := range outputs {
-		switch t, err := p.findTopic(ctx, o); {
-		case errors.Is(err, storage.ErrTopicNotFound):
-			p.skipTopic(ctx, o.Topic, o.Name)
-		case err != nil:
-			return transaction.BlameTarget(o.Name, err)
-		default:
+		t, err := p.findTopic(ctx, o)
+		if err == nil {
 			batches = append(batches, produce.OwnBatch{Topic: t, Data: o.Data})
+		} else if errors.Is(err, storage.ErrTopicNotFound) {
+			err = p.skipTopic(ctx, o.Topic, o.Name)
+		}
+		if err != nil {
+			return transaction.BlameTarget(o.Name, err)
 		}
 	}
 	for i, result := range p.s.deps.Produce.AppendOwn(ctx, batches, nil) {
@@ -221,9 +222,14 @@ func (p *publisher) findTopic(ctx context.Context, o transaction.Output) (*metad
 	return t, p.s.EnsureRole(ctx, t, topicconfig.Output)
 }
 
-func (p *publisher) skipTopic(ctx context.Context, uid storage.TopicUID, name string) {
+// skipTopic records the skip before the commit ends, so that an undelete finds either that record
+// or the unfinished commit (INV-U1).
+func (p *publisher) skipTopic(ctx context.Context, uid storage.TopicUID, name string) error {
 	if p.skipped[uid] {
-		return
+		return nil
+	}
+	if err := p.s.cp.TearTopic(ctx, name, uid); err != nil {
+		return err
 	}
 	if p.skipped == nil {
 		p.skipped = map[storage.TopicUID]bool{}
@@ -231,6 +237,7 @@ func (p *publisher) skipTopic(ctx context.Context, uid storage.TopicUID, name st
 	p.skipped[uid] = true
 	p.s.deps.Logger.InfoContext(ctx, "a committed transaction skips a topic that was deleted",
 		"transaction", p.record.ID, "topic", name)
+	return nil
 }
 
 // StorePositions implements transaction.Log.
@@ -245,9 +252,10 @@ func (p *publisher) StorePositions(
 	topic := positions[0].Name
 	skipped, err := p.s.cp.StorePositions(ctx,
 		metadata.StorePositions{Commit: of.Commit, Owner: metadata.Owner(of.Owner), Positions: positions})
+	if errors.Is(err, storage.ErrTopicNotFound) {
+		err = p.skipTopic(ctx, positions[0].Topic, topic)
+	}
 	switch {
-	case errors.Is(err, storage.ErrTopicNotFound):
-		p.skipTopic(ctx, positions[0].Topic, topic)
 	case err != nil:
 		return transaction.BlameInput(topic, err)
 	case len(skipped) > 0:

@@ -1,6 +1,14 @@
 package compaction
 
-import "slices"
+import (
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// ErrSharedBytes means that another key may have the bytes of an erasure's plain key.
+var ErrSharedBytes = fmt.Errorf("the plain key is not erased either: %w", storage.ErrConflict)
 
 // SearchState says whether an erasure looks for other encodings of its key. The numbers are stored.
 type SearchState uint32
@@ -25,7 +33,8 @@ func (t *Topic) ListSearching() (all []Erasure) {
 }
 
 // WithSearchEnded returns t without the search of an erasure. It reports false if none is running.
-func (t *Topic) WithSearchEnded(id uint64, hasFailed bool) (_ Topic, ok bool) {
+// A withdrawn erasure removes no records. No pass has applied it yet: see SelectSearched.
+func (t *Topic) WithSearchEnded(id uint64, hasFailed, withdraws bool) (_ Topic, ok bool) {
 	i := slices.IndexFunc(t.Erasures, func(e Erasure) bool { return e.ID == id && e.Search == SearchRunning })
 	if i < 0 {
 		return *t, false
@@ -33,6 +42,9 @@ func (t *Topic) WithSearchEnded(id uint64, hasFailed bool) (_ Topic, ok bool) {
 	next := *t
 	next.Erasures = slices.Clone(t.Erasures)
 	next.Erasures[i].Search = SearchEnded
+	if withdraws {
+		next.Erasures[i].Key = KeyDigest{}
+	}
 	if hasFailed {
 		next.Failed = append(slices.Clone(t.Failed[max(0, len(t.Failed)+1-MaxErasures):]), id)
 	}

@@ -22,7 +22,7 @@ func TestErasureWaitsForItsSearchAndWhatThatHasAdded(t *testing.T) {
 		}
 	}
 	expect(5, 1)
-	topic, _ = topic.WithSearchEnded(2, false)
+	topic, _ = topic.WithSearchEnded(2, false, false)
 	expect(3, 1)
 	expect(4, 1)
 	expect(5, 5)

@@ -110,7 +110,7 @@ func (t *Topic) WithRemovals(r Removals) Topic {
 // depend on the marker, which may expire or be lost first.
 type Erasure struct {
 	ID  uint64
-	Key KeyDigest // cleared once Rewritten is set
+	Key KeyDigest // cleared once Rewritten is set, or the search has withdrawn the erasure
 	// Timeline and RangeSeq identify the range of the marker, and Marker is its offset.
 	Timeline    storage.Timeline
 	RangeSeq    uint32

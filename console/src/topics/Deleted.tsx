@@ -1,12 +1,13 @@
+import { MalachiError, Reason } from "@malachilog/client";
 import type { DeletedTopic, UndeleteTopicResponse } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
-import type { ReactNode } from "react";
+import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { admin, listAll, slow } from "../api/client";
 import { describeError } from "../api/queries";
 import { formatTime, plural, visible } from "../lib/format";
 import { ActionForm, DialogButton } from "../ui/Dialog";
-import { Card, Notice, TextField } from "../ui/elements";
+import { Card, Checkbox, Notice, TextField } from "../ui/elements";
 import { type Column, Table } from "../ui/Table";
 
 const columns: Column<DeletedTopic>[] = [
@@ -68,13 +69,19 @@ function listWarnings({ topic, kafkaOffsetShift }: UndeleteTopicResponse): strin
   if (kafkaOffsetShift) {
     warnings.push(`Its Kafka offsets have moved up by ${kafkaOffsetShift}. Add that to offsets stored elsewhere.`);
   }
-  if (topic?.transactions) warnings.push("A transaction that the deletion's flush did not cover can be torn.");
   return warnings;
 }
 
 function Undelete({ deleted: { name, uid, undeletedAs } }: { deleted: DeletedTopic }): ReactNode {
-  const undelete = async (as: string): Promise<ReactNode> => {
-    const done = await admin.undeleteTopic({ name, uid, as }, slow);
+  // An undelete has no preview, so its risks are known only from a refusal.
+  const [needed, setNeeded] = useState<string[]>([]);
+  const undelete = async (as: string, accept: string[]): Promise<ReactNode> => {
+    const done = await admin.undeleteTopic({ name, uid, as, accept }, slow).catch((error: unknown) => {
+      if (error instanceof MalachiError && error.reason === Reason.CONSENT_REQUIRED) {
+        setNeeded([...accept, ...(error.metadata.accept?.split(",") ?? [])]);
+      }
+      throw error;
+    });
     const topic = done.topic?.name ?? as;
     const warnings = listWarnings(done);
     try {
@@ -99,7 +106,15 @@ function Undelete({ deleted: { name, uid, undeletedAs } }: { deleted: DeletedTop
     );
   };
   return (
-    <ActionForm submit="Undelete topic" action={(field) => undelete(field("name").trim())}>
+    <ActionForm
+      submit="Undelete topic"
+      action={(field) =>
+        undelete(
+          field("name").trim(),
+          needed.filter((word) => field(word) !== ""),
+        )
+      }
+    >
       <p>
         This restores the records and consumer groups that are in the bucket. Old cursors stay valid. Erasures in later
         topics of this name do not apply.
@@ -112,6 +127,9 @@ function Undelete({ deleted: { name, uid, undeletedAs } }: { deleted: DeletedTop
         defaultValue={undeletedAs || name}
         hint="An unused name keeps the Kafka offsets."
       />
+      {needed.map((word) => (
+        <Checkbox key={word} label={`Accept ${word}, and undelete the topic anyway`} name={word} />
+      ))}
     </ActionForm>
   );
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -231,5 +232,47 @@ func TestDeletionWaitsForACommittedTransaction(t *testing.T) {
 			f.t.Errorf("got %d records, want the first one and that of the transaction", got)
 		}
 		f.expect(0, "topic delete --yes "+other)
+	})
+}
+
+func TestUndeleteTearsATransactionOnlyWithConsent(t *testing.T) {
+	inv.Covers(t, "INV-U1")
+	for _, end := range []kgo.TransactionEndTry{kgo.TryCommit, kgo.TryAbort} {
+		simulate(t, setup{bucket: true}, func(f *fixture) {
+			f.createTopic(other, 1, "")
+			producer := f.newKafkaProducer(1, "", kgo.TransactionalID("p"), kgo.TransactionTimeout(10*time.Minute))
+			f.must(f.stageKafka(producer, 0, "x"))
+			f.must(producer.ProduceSync(f.ctx, &kgo.Record{Topic: other}).FirstErr())
+			f.expect(0, "topic delete t --yes")
+			f.expect(5, "topic undelete t", "unfinished transaction", "--accept torn")
+			f.must(producer.EndTransaction(f.ctx, end))
+			if end == kgo.TryAbort {
+				f.expect(0, "topic undelete t")
+				return
+			}
+			f.requireValues(other, "")
+			f.expect(5, "topic undelete t", "followed its deletion", "--accept torn")
+			f.expect(0, "topic undelete t --accept torn")
+		})
+	}
+}
+
+func TestUndeleteNeedsConsentUnlessTheDeletionSavedAllCommits(t *testing.T) {
+	inv.Covers(t, "INV-U1")
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		call(f, f.Client.Transactions().Transact, &v1.TransactRequest{Writes: writeText("x", topic)})
+		f.expect(0, "topic delete t --yes")
+		f.Sleep(15 * time.Second) // for the final upload
+		_, err := f.admin().UndeleteTopic(f.within(10*time.Second), &v1.UndeleteTopicRequest{Name: topic})
+		if err == nil || !strings.Contains(err.Error(), "can still commit") {
+			f.t.Errorf("an undelete soon after the deletion: got %v, want a wait", err)
+		}
+		f.expect(0, "topic undelete t")
+		f.requireValues(topic, "x")
+
+		call(f, f.Client.Transactions().Transact, &v1.TransactRequest{Writes: writeText("y", topic)})
+		f.expect(0, "topic delete t --yes --now")
+		f.expect(5, "topic undelete t", "did not save everything", "--accept torn")
 	})
 }

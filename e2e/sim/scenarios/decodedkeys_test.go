@@ -163,14 +163,20 @@ func TestErasureIsRefusedIfARecordMaySpellItsKeyDifferently(t *testing.T) {
 	})
 }
 
-// hideEncodedKey puts a value of the key anna, with a schema, between plain keys. Then it makes the
-// segments unreadable, so that no call can finish its search.
+// hideEncodedKey hides a value of the key anna, with a schema, and then adds a plain one.
 func (f *fixture) hideEncodedKey() (encoded []byte) {
+	encoded = avroString(f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`}), "anna")
+	f.hideRecord(client.Record{Key: encoded, Value: []byte("secret")}, "anna")
+	return encoded
+}
+
+// hideRecord puts a record between plain keys. Then it makes the segments unreadable, so that no
+// call can finish its search, and adds a value of a plain key.
+func (f *fixture) hideRecord(hidden client.Record, plainKey string) {
 	f.setDefaults(&v1.PolicySettings{LocalRetentionMaxAge: maxAge(0)})
 	f.createTopic(topic, 2, "")
-	encoded = avroString(f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`}), "anna")
 	filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
-	f.produceInOrder(filler, []client.Record{{Key: encoded, Value: []byte("secret")}}, filler)
+	f.produceInOrder(filler, []client.Record{hidden}, filler)
 	f.awaitEviction()
 	f.Sleep(2 * tiering.MaxSkew) // so that the value is clearly older than the erasure
 	objects, err := f.Cluster.Bucket.Objects(f.ctx)
@@ -180,9 +186,8 @@ func (f *fixture) hideEncodedKey() (encoded []byte) {
 			f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Get, Prefix: key})
 		}
 	}
-	f.produceInOrder(filler, []client.Record{{Key: []byte("anna"), Value: []byte("secret")}})
+	f.produceInOrder(filler, []client.Record{{Key: []byte(plainKey), Value: []byte("secret")}})
 	f.Running()[0].Restart() // it forgets the cached objects
-	return encoded
 }
 
 func TestErasureSearchesForEncodingsInTheBackground(t *testing.T) {
@@ -242,6 +247,42 @@ func TestSearchOfAnErasureHidesNoLaterPlainValue(t *testing.T) {
 		})
 		f.expect(0, "get t anna --decode", "later")
 		f.expect(0, "topic describe t", "FAILED")
+	})
+}
+
+// hideNumber hides the key 25, whose bytes are those of the plain key "2".
+func (f *fixture) hideNumber() {
+	id := f.register("com.acme.Number", schemaclient.Schema{Text: `"long"`})
+	header := []client.Header{{Key: schema.KeyHeader, Value: frame(id)}}
+	f.hideRecord(client.Record{Key: []byte("2"), Value: []byte("number"), Headers: header}, "2")
+}
+
+func TestSearchOfAnErasureSparesAnotherKeyWithItsBytes(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
+		f.hideNumber()
+		call(f, f.Client.Compaction().EraseKey, &v1.EraseKeyRequest{Topic: topic, Key: text("2")})
+		f.Cluster.Bucket.Heal()
+		f.Sleep(time.Hour)
+		f.expect(0, "topic describe t", "FAILED")
+		records, _ := f.readAll(topic)
+		if !slices.ContainsFunc(records, func(r client.Record) bool { return string(r.Value) == "number" }) {
+			f.t.Error("the erasure has removed another key")
+		}
+		f.expect(5, "topic erase t --key 2 --yes", "another key with the same bytes")
+	})
+}
+
+func TestErasureWritesNoMarkerThatCompactionWouldApplyToAnotherKey(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true, configure: tiered.configure}, func(f *fixture) {
+		f.hideNumber()
+		f.expect(0, "policy update default --compaction on --yes")
+		_, err := f.Client.Compaction().
+			EraseKey(f.within(time.Minute), &v1.EraseKeyRequest{Topic: topic, Key: text("2")})
+		if n := len(f.getCompaction().GetErasures()); err == nil || n != 0 {
+			f.t.Errorf("got %v and %d erasures, want an error and none", err, n)
+		}
 	})
 }
 

@@ -308,7 +308,7 @@ func TestErasureWaitsForRecordsThatWereStagedBeforeAnUndelete(t *testing.T) {
 		f.must(k.BeginTransaction())
 		f.must(k.ProduceSync(f.ctx, &kgo.Record{Topic: topic, Key: []byte("1"), Value: []byte(secret)}).FirstErr())
 		f.deleteFlushed(topic)
-		f.expect(0, "topic undelete t")
+		f.expect(0, "topic undelete t --accept torn")
 		f.sweepAfterGrace()
 		f.expect(0, "topic erase t --key 1 --yes")
 		isComplete := func() bool { return f.getCompaction().GetErasures()[0].GetState() == v1.Erasure_COMPLETE }

@@ -20,6 +20,8 @@ const (
 	MovedKeys = "moved-keys"
 	// OlderValues lets a mirror's late records replace newer values of their keys.
 	OlderValues = "older-values"
+	// Torn lets a topic return without its part of some committed transactions.
+	Torn = "torn"
 	// UnreadErasures lets a topic be deleted although a table has not applied its erasures.
 	UnreadErasures = "unread-erasures"
 	// All stands for every other word.
@@ -27,7 +29,9 @@ const (
 )
 
 // Words returns everything that a request can accept.
-func Words() []string { return []string{MovedKeys, ChangedOffsets, OlderValues, UnreadErasures, All} }
+func Words() []string {
+	return []string{MovedKeys, ChangedOffsets, OlderValues, Torn, UnreadErasures, All}
+}
 
 // Need is a risk of a request.
 type Need struct {

@@ -222,6 +222,12 @@ func (r *Record) FindTarget(topic storage.TopicUID) *Target {
 	return nil
 }
 
+// Uses reports whether the transaction writes to a topic, or moves a group in it.
+func (r *Record) Uses(topic storage.TopicUID) bool {
+	movesGroup := slices.ContainsFunc(r.Positions, func(p Position) bool { return p.Topic == topic })
+	return movesGroup || r.FindTarget(topic) != nil
+}
+
 // FindPosition returns nil if the transaction has no position of a group.
 func (r *Record) FindPosition(topic storage.TopicUID, name string) *Position {
 	if i := slices.IndexFunc(

@@ -155,8 +155,7 @@ func (t *Table) Unfinished(from string) iter.Seq[*Record] {
 // topic.
 func (t *Table) ListCommitsIn(topic storage.TopicUID) (commits []*Record) {
 	for r := range t.Unfinished("") {
-		movesGroup := slices.ContainsFunc(r.Positions, func(p Position) bool { return p.Topic == topic })
-		if r.State == Committing && (movesGroup || r.FindTarget(topic) != nil) {
+		if r.State == Committing && r.Uses(topic) {
 			commits = append(commits, r)
 		}
 	}

@@ -139,6 +139,8 @@ func (d *decoder) decodeBody(p *intrav1.MetadataCommand, st *state) Command {
 		return d.decodePromoteMirror(b.PromoteMirror)
 	case *intrav1.MetadataCommand_EndDrain:
 		return d.decodeEndDrain(b.EndDrain)
+	case *intrav1.MetadataCommand_TearTopic:
+		return d.decodeTearTopic(b.TearTopic)
 	case *intrav1.MetadataCommand_PurgeTopic:
 		return d.decodePurgeTopic(b.PurgeTopic)
 	case *intrav1.MetadataCommand_AddMisfits:

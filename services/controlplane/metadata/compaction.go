@@ -81,7 +81,7 @@ func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
 	case *intrav1.Compact_NotePlainKeys:
 		c.Step = NotePlainKeys{d.rangeID(s.NotePlainKeys.Range), storage.Offset(s.NotePlainKeys.Before)}
 	case *intrav1.Compact_EndSearch:
-		c.Step = EndSearch{s.EndSearch.Id, s.EndSearch.Failed}
+		c.Step = EndSearch{s.EndSearch.Id, s.EndSearch.Failed, s.EndSearch.Withdraws}
 	}
 	d.bad = d.bad || c.Step == nil
 	return c
@@ -236,15 +236,19 @@ func (c NotePlainKeys) applyTo(t *Topic, _ storage.Time) Result {
 type EndSearch struct {
 	ID     uint64
 	Failed bool
+	// Withdraws keeps the erasure from removing any records.
+	Withdraws bool
 }
 
 func (c EndSearch) encodeTo(p *intrav1.Compact) {
-	p.Step = &intrav1.Compact_EndSearch{EndSearch: &intrav1.EndSearch{Id: c.ID, Failed: c.Failed}}
+	p.Step = &intrav1.Compact_EndSearch{EndSearch: &intrav1.EndSearch{
+		Id: c.ID, Failed: c.Failed, Withdraws: c.Withdraws,
+	}}
 }
 
 func (c EndSearch) applyTo(t *Topic, _ storage.Time) Result {
 	var wasRunning bool
-	t.Compaction, wasRunning = t.Compaction.WithSearchEnded(c.ID, c.Failed)
+	t.Compaction, wasRunning = t.Compaction.WithSearchEnded(c.ID, c.Failed, c.Withdraws)
 	return Result{Outcome: OutcomeOK, Already: !wasRunning}
 }
 

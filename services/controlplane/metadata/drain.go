@@ -23,6 +23,9 @@ type Drain struct {
 	Unadopted bool
 	// NameReused means that another topic may have had the name since the deletion.
 	NameReused bool
+	// HasAllCommits means that transactions have used the topic, and that none has skipped it since
+	// the deletion. It needs storage.LevelTornTopics.
+	HasAllCommits bool
 	// Bucket is the URL to which the topic was tiered at its deletion, before any bucket move. It
 	// is empty if that is unknown, and after the drain.
 	Bucket string
@@ -46,19 +49,20 @@ func (d Drain) toProto() *intrav1.DrainRecord {
 	}
 	return &intrav1.DrainRecord{
 		Ended: d.Ended, SavedRecords: d.SavedRecords, SavedGroups: d.SavedGroups, NameReused: d.NameReused,
-		Bucket: d.Bucket, Unadopted: d.Unadopted,
+		Bucket: d.Bucket, Unadopted: d.Unadopted, HasAllCommits: d.HasAllCommits,
 	}
 }
 
 func drainFromProto(p *intrav1.DrainRecord) Drain {
 	return Drain{
-		Started:      p != nil,
-		Ended:        p.GetEnded(),
-		SavedRecords: p.GetSavedRecords(),
-		SavedGroups:  p.GetSavedGroups(),
-		Unadopted:    p.GetUnadopted(),
-		NameReused:   p.GetNameReused(),
-		Bucket:       p.GetBucket(),
+		Started:       p != nil,
+		Ended:         p.GetEnded(),
+		SavedRecords:  p.GetSavedRecords(),
+		SavedGroups:   p.GetSavedGroups(),
+		Unadopted:     p.GetUnadopted(),
+		NameReused:    p.GetNameReused(),
+		Bucket:        p.GetBucket(),
+		HasAllCommits: p.GetHasAllCommits(),
 	}
 }
 
@@ -168,6 +172,29 @@ func (s *state) endDrain(t *Topic, savedGroups bool) *Topic {
 	return &next
 }
 
+// TearTopic records that a committed transaction skips a deleted topic. It is idempotent.
+type TearTopic struct {
+	Name string
+	UID  storage.TopicUID
+}
+
+func (*TearTopic) requiredLevel() storage.Level { return storage.LevelTornTopics }
+
+func (c *TearTopic) routingName() (string, bool) { return c.Name, true }
+
+func (c *TearTopic) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_TearTopic{TearTopic: &intrav1.TearTopic{Name: c.Name, Uid: c.UID[:]}}
+}
+
+func (d *decoder) decodeTearTopic(p *intrav1.TearTopic) *TearTopic {
+	return &TearTopic{Name: p.Name, UID: storage.TopicUID(d.id(p.Uid))}
+}
+
+func (c *TearTopic) apply(s *state) Result {
+	changed := s.editDrain(c.UID, func(d *Drain) { d.HasAllCommits = false })
+	return Result{Outcome: OutcomeOK, Already: !changed, UID: c.UID}
+}
+
 // discardTopic forgets the groups of a deleted topic, and fixes its floor. A later seal must not
 // lower that floor, because it can find replicas that were already dropped.
 func (s *state) discardTopic(t *Topic) {
@@ -188,6 +215,9 @@ func (s *state) listDrains(name string) map[storage.TopicUID]Drain {
 	})
 	return drains
 }
+
+// DrainOf returns the drain of a deleted topic, or the zero value.
+func (v *View) DrainOf(uid storage.TopicUID) Drain { return v.st.drainOf(uid) }
 
 func (s *state) drainOf(uid storage.TopicUID) Drain {
 	if t := s.topic(uid); t != nil {
@@ -213,38 +243,45 @@ func (s *state) resumesOffsets(t *Topic) bool {
 // reuseName records that a topic takes a name.
 func (s *state) reuseName(name string) {
 	for uid := range s.listDrains(name) {
-		s.markNameReused(uid)
+		s.editDrain(uid, func(d *Drain) { d.NameReused = true })
 	}
 }
 
-// markNameReused leaves MetaVersion as it is, because that names the topic's last manifest.
-func (s *state) markNameReused(uid storage.TopicUID) {
-	if d := s.drainOf(uid); !d.Started || d.NameReused {
-		return
+// editDrain changes the drain of a deleted topic, if it has one. It leaves MetaVersion as it is,
+// because that names the topic's last manifest.
+func (s *state) editDrain(uid storage.TopicUID, edit func(*Drain)) (changed bool) {
+	before := s.drainOf(uid)
+	after := before
+	edit(&after)
+	if !before.Started || after == before {
+		return false
 	}
 	if t := s.topic(uid); t != nil {
 		next := *t
-		next.Drain.NameReused = true
+		next.Drain = after
 		s.put(&next)
-		return
+		return true
 	}
 	e, _ := s.tombs.Get(tombEntry{uid: uid})
 	next := *e.tomb
-	next.Drain.NameReused = true
+	next.Drain = after
 	s.addTombstone(&next)
+	return true
 }
 
 // recoverDrains ends the drains of v in a cluster recovery. The lost history may have ended them
-// and dropped their replicas, which a seal would take for empty. It may also have reused any name.
+// and dropped their replicas, which a seal would take for empty. It may also have reused any name,
+// and skipped any of these topics in a commit.
 func (s *state) recoverDrains(v *View) {
+	distrust := func(d *Drain) { d.NameReused, d.HasAllCommits = true, false }
 	for t := range v.Deleting {
 		if t.IsDraining() {
 			s.endDrain(t, false)
 		}
-		s.markNameReused(t.UID)
+		s.editDrain(t.UID, distrust)
 	}
 	v.st.tombs.Ascend(func(e tombEntry) bool {
-		s.markNameReused(e.uid)
+		s.editDrain(e.uid, distrust)
 		return true
 	})
 }

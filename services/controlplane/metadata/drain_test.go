@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // startDrainCommands delete "orders" while it has a group and an open segment.
@@ -33,6 +34,16 @@ func goldenDrainCommands() []Command {
 		endOrders(), endOrders(), forget, endOrders(),
 		&DeleteTopic{Name: "orders", Nonce: nonce(21), Time: 901, Grace: 50, Drain: true},
 	})
+}
+
+func goldenTornCommands() []Command {
+	tear := &TearTopic{Name: "orders", UID: uid(1)}
+	return []Command{
+		initCommand(everything), &AdoptLevel{Level: storage.LevelTornTopics}, createPartitioned("orders", 1, 1),
+		&UpdateTopic{Name: "orders", Update: topicconfig.Update{Transactions: topicconfig.Output}}, tear,
+		&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Grace: 50, Drain: true},
+		endOrders(), &ForgetTopic{Name: "orders", UID: uid(1)}, tear, tear,
+	}
 }
 
 // drainOrders starts a drain and applies the named steps, each followed by a snapshot.

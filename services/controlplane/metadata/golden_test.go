@@ -231,6 +231,7 @@ func goldenLogs() map[string][]Command {
 		"level23-demand":       goldenDemandCommands(),
 		"level23-replacement":  goldenReplacementCommands(),
 		"level23-sources":      goldenSourcesCommands(),
+		"level24-torn":         goldenTornCommands(),
 		"level24-erasures":     goldenErasureCommands(),
 	}
 }

@@ -381,6 +381,7 @@ func (s *state) deleteTopic(t *Topic, c *DeleteTopic) *Topic {
 	next.DeleteTime = c.Time
 	next.Grace = Grace{Period: c.Grace}
 	next.Drain = Drain{Started: c.Drain, Bucket: c.DrainBucket}
+	next.Drain.HasAllCommits = c.Drain && t.Transactions != 0 && s.level >= storage.LevelTornTopics
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
 	if !c.Drain {

@@ -9,6 +9,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/compaction"
 )
 
 // ErasureOptions say what an erasure may leave open.
@@ -18,6 +19,9 @@ type ErasureOptions struct {
 	AcceptUndecoded bool
 	// MaySearchLater means that the erasure can call FindOtherForms in the background.
 	MaySearchLater bool
+	// IsMarkerFinal means that a marker deletes the records with its bytes even if its erasure is
+	// withdrawn, as it does in a compacted topic and in a table.
+	IsMarkerFinal bool
 }
 
 // Selection is what an erasure must remove.
@@ -33,10 +37,11 @@ type Selection struct {
 
 // SelectForErasure fails unless the selection holds all records of the key, and no others.
 func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out Selection, _ error) {
+	k.isErasing = true
 	plain := []form{{Key: k.key.Text}}
 	// A search in the background knows neither a type nor a consent.
 	if k.query.Type == "" {
-		isPlain, isCertain, err := k.checkPlain(ctx, o.MaySearchLater && !o.AcceptUndecoded)
+		isPlain, isCertain, err := k.checkPlain(ctx, o)
 		if isPlain || err != nil {
 			return Selection{Forms: formsToProto(plain), NeedsSearch: !isCertain}, err
 		}
@@ -72,8 +77,9 @@ func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out 
 }
 
 // checkPlain reports whether the topic shows no key with a schema, and whether it has read all
-// keys. Only with isBrief can it stop before that.
-func (k *Resolver) checkPlain(ctx context.Context, isBrief bool) (isPlain, isCertain bool, _ error) {
+// keys. It can stop before that only if the erasure may search later.
+func (k *Resolver) checkPlain(ctx context.Context, o ErasureOptions) (isPlain, isCertain bool, _ error) {
+	isBrief := o.MaySearchLater && !o.AcceptUndecoded
 	if p := k.probeKeys(ctx); p.isEncoded || p.isSubjectUnknown {
 		return false, false, nil
 	}
@@ -87,25 +93,43 @@ func (k *Resolver) checkPlain(ctx context.Context, isBrief bool) (isPlain, isCer
 	case isEncoded || (err != nil && !isBrief):
 		return false, false, err
 	case err != nil:
-		return !k.isTextEncoded(ctx), false, nil
+		isEncoded, err = k.isTextEncoded(ctx, o.IsMarkerFinal)
+		return !isEncoded, false, err
 	}
 	k.describeText(ctx)
 	return true, true, nil
 }
 
-// isTextEncoded reports whether a quick lookup finds a value that has the key's text as its stored
-// key, and names a schema. That can be another key, which erasing the plain key would remove.
-func (k *Resolver) isTextEncoded(ctx context.Context) bool {
-	ctx, cancel := withProbeTimeout(ctx)
-	defer cancel()
-	found, _ := k.findValue(ctx, k.key.Text, (*record).isEncoded)
-	return found != nil
+// isTextEncoded reports whether a value has the key's text as its stored key, and names a schema.
+// That can be another key, which erasing the plain key would remove. The lookup is brief if the
+// search can still withdraw the erasure, or if no schema can make these bytes another key.
+func (k *Resolver) isTextEncoded(ctx context.Context, isMarkerFinal bool) (bool, error) {
+	isBrief := !isMarkerFinal || !k.source.MayHaveSchemas(ctx)
+	if isBrief {
+		var cancel context.CancelFunc
+		ctx, cancel = withProbeTimeout(ctx)
+		defer cancel()
+	}
+	found, err := k.findValue(ctx, k.key.Text, (*record).isEncoded)
+	if isBrief {
+		err = nil
+	}
+	return found != nil, err
 }
 
 // FindOtherForms completes a selection that NeedsSearch, whose plain key was erased at a time. It
 // fails with storage.ErrConflict unless the forms hold all other records of the key, and erasing
 // them now removes nothing else.
 func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.KeyForm, error) {
+	k.isErasing = true
+	// The call has not read all records with the plain key's bytes.
+	switch other, err := k.findOtherKey(ctx, form{Key: k.key.Text}); {
+	case err != nil:
+		return nil, err
+	case other != nil:
+		return nil, fmt.Errorf("the record %s has another key with the same bytes: %w",
+			other.ID, compaction.ErrSharedBytes)
+	}
 	forms, err := k.findForms(ctx, false)
 	// Any value that follows the plain key's marker is later. The other forms' markers would follow
 	// it in turn, and delete it for readers that decode keys.

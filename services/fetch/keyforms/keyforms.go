@@ -66,6 +66,9 @@ type Resolver struct {
 	source  Source
 	key     schema.Key
 	decoder *schema.Decoder
+	// isErasing means that the records before an erase marker count too, because the marker's
+	// erasure can be withdrawn.
+	isErasing bool
 
 	versions    []version
 	versionsErr error

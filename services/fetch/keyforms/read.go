@@ -102,13 +102,20 @@ func (k *Resolver) readLast(ctx context.Context, key []byte) (last record, found
 // findValue returns the newest wanted record that has some bytes as its key and is no tombstone, or
 // nil.
 func (k *Resolver) findValue(ctx context.Context, key []byte, isWanted func(*record) bool) (found *record, _ error) {
-	req := newKeysRequest(&v1.Filter{Key: toPayload(key)}, 1)
-	err := k.walk(ctx, req, nil, func(m *v1.FetchedRecord) bool {
+	req, hasMarker := newKeysRequest(&v1.Filter{Key: toPayload(key)}, 1), false
+	visit := func(m *v1.FetchedRecord) bool {
 		req.Count = pageRecords // only the first page should end at its first match
-		if r := toRecord(m); !r.Tombstone && isWanted(&r) {
+		hasMarker = hasMarker || m.GetEraseMarker()
+		if r := toRecord(m); bytes.Equal(r.Key, key) && !r.Tombstone && isWanted(&r) {
 			found = &r
 		}
 		return found == nil
-	})
+	}
+	err := k.walk(ctx, req, nil, visit)
+	// A lookup of a key ends at its erase marker, but a search for a prefix does not.
+	if found == nil && err == nil && hasMarker && k.isErasing {
+		req = newKeysRequest(&v1.Filter{KeyPrefix: toPayload(key)}, pageRecords)
+		err = k.walk(ctx, req, nil, visit)
+	}
 	return found, err
 }

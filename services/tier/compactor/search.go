@@ -25,7 +25,8 @@ type Searcher interface {
 	) (hasEncodedKeys bool, _ error)
 	// FindOtherForms returns the other forms of the plain key in a marker. It fails with
 	// storage.ErrConflict if they may be incomplete, or have another key, or if the key has a value
-	// from after the marker.
+	// from after the marker. The error is compaction.ErrSharedBytes if erasing the plain key could
+	// remove another key.
 	FindOtherForms(ctx context.Context, t *metadata.Topic, marker compaction.Appended) ([]*v1.KeyForm, error)
 }
 
@@ -54,6 +55,7 @@ func (s *Service) runSearches(ctx context.Context, cached *metadata.Topic) error
 		end := metadata.EndSearch{ID: e.ID}
 		if hasEncodedKeys {
 			err := s.eraseOtherForms(ctx, t, &e)
+			end.Withdraws = errors.Is(err, compaction.ErrSharedBytes)
 			if end.Failed = errors.Is(err, storage.ErrConflict); end.Failed {
 				s.Counters.FailedErasures.Add(1) // first, because a proposal can take effect despite an error
 				s.deps.Logger.WarnContext(ctx, "an erasure cannot remove other encodings of its key; repeat it",

@@ -30,6 +30,16 @@ func (s *Service) ListTablesBeforeMarkers(ctx context.Context, t *metadata.Topic
 	return groups, nil
 }
 
+// IsMarkerFinal reports whether an erase marker by itself deletes records, because the topic is
+// compacted or has a table. t must come from a linearizable read.
+func (s *Service) IsMarkerFinal(ctx context.Context, t *metadata.Topic) (bool, error) {
+	if s.deps.Topics.Policy(t).Compaction {
+		return true, nil
+	}
+	tables, _, err := s.deps.ControlPlane.ReadGroups(ctx, t.Name, compaction.TableGroupPrefix, "", 1)
+	return len(tables) > 0, err
+}
+
 func isBeforeMarker(t *metadata.Topic, g manifest.GroupPosition) bool {
 	p := plan{topic: t, groups: []manifest.GroupPosition{g}}
 	return slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {

@@ -37,6 +37,7 @@ import (
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -89,6 +90,8 @@ type Deps struct {
 	WriteManifest func(ctx context.Context, name string, uid storage.TopicUID) (uint64, error)
 	// HasOpenRecords reports whether any open segment of a topic holds committed records.
 	HasOpenRecords func(context.Context, *metadata.Topic) (bool, error)
+	// ReadTransactions is linearizable.
+	ReadTransactions func(context.Context) (*transaction.Table, error)
 	// Seal seals open segments of a topic, and waits for that.
 	Seal    func(context.Context, *metadata.Topic, []storage.SegmentID) error
 	AwaitAt AwaitAt
@@ -189,6 +192,8 @@ type Options struct {
 	// WithDeleted restores a topic that the source has deleted. AcceptOlderState does so even if
 	// the bucket may lack the topic's last trims and erasures.
 	WithDeleted, AcceptOlderState bool
+	// Accept has the words of package consent.
+	Accept []string
 	// RestoreID, if not empty, lets the calls that share it list each topic only once.
 	RestoreID string
 

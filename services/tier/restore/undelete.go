@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // Undeleter restores this cluster's deleted topics while their objects await the sweep.
@@ -139,12 +140,14 @@ type Undeleted struct {
 	Restorable
 	// OffsetShift was added to the Kafka offsets of the records and groups.
 	OffsetShift int64
+	// lacksEnds means that the bucket has lost the manifests with the seals of the drain.
+	lacksEnds bool
 }
 
 // Undelete restores the deleted topic with a name and a UID. A zero UID selects the name's last
-// deletion. Of want, it uses As, Allow and OnOpen. A repeated call sets AlreadyRestored. Errors:
-// storage.ErrTopicNotFound, ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable (also if
-// the topic is still draining), ErrOutcomeUnknown.
+// deletion. Of want, it uses As, Accept, Allow and OnOpen. A repeated call sets AlreadyRestored.
+// Errors: storage.ErrTopicNotFound, ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable
+// (also if the topic is still draining), ErrOutcomeUnknown, *consent.Refusal.
 func (u *Undeleter) Undelete(
 	ctx context.Context, name string, uid storage.TopicUID, want Options,
 ) (out Undeleted, _ error) {
@@ -199,7 +202,13 @@ func (u *Undeleter) Undelete(
 	want.As = cmp.Or(want.As, name)
 	out.Name, out.UID = name, chooseUndeletedUID(restored, d.UID, want.As)
 	isFirst := out.Notice == ""
-	if err := u.planUndelete(ctx, d, isFirst, want, &out.Restorable); err != nil {
+	if err := u.planUndelete(ctx, d, isFirst, want, &out); err != nil {
+		return out, err
+	}
+	roles := out.Plan.State.Transactions
+	lacksPositions := roles.Has(topicconfig.Input) && mayLackGroups(d)
+	isSaved := d.Saved == metadata.SavedAll && !out.lacksEnds && len(out.Plan.Holes) == 0 && !lacksPositions
+	if err := u.checkWhole(ctx, d, roles, isSaved, want); err != nil {
 		return out, err
 	}
 	out.noteSubjects(u.topics.CachedState(), want.As)
@@ -240,6 +249,9 @@ func (u *Undeleter) awaitDrain(ctx context.Context, all *metadata.Catalog, d met
 			if err := u.rehearseUndelete(ctx, all, d, want); err != nil {
 				return err
 			}
+			if err := u.checkWhole(ctx, d, now.Transactions, true, want); err != nil {
+				return err
+			}
 			return u.skipAdoption(ctx, now)
 		}
 	}
@@ -267,6 +279,9 @@ func (u *Undeleter) EndDrain(ctx context.Context, name string, uid storage.Topic
 	if err := u.rehearseUndelete(ctx, all, d, want); err != nil {
 		return fmt.Errorf("nothing was discarded, because the undelete would fail: %w", err)
 	}
+	if err := u.checkWhole(ctx, d, d.Topic.Transactions, false, want); err != nil {
+		return err
+	}
 	if err := u.deps.ControlPlane.EndDrain(ctx, metadata.EndDrain{Name: name, UID: d.UID}); err != nil {
 		return err
 	}
@@ -287,7 +302,7 @@ func (u *Undeleter) rehearseUndelete(
 	if err := u.checkDeadline(d); err != nil {
 		return err
 	}
-	return u.planUndelete(ctx, d, true, want, &Restorable{UID: chooseUndeletedUID(nil, d.UID, want.As)})
+	return u.planUndelete(ctx, d, true, want, &Undeleted{UID: chooseUndeletedUID(nil, d.UID, want.As)})
 }
 
 func explainTakenName(name string, deleted storage.TopicUID) error {
@@ -343,7 +358,7 @@ func (u *Undeleter) checkDeadline(d metadata.Deletion) error {
 
 // planUndelete sets r.Plan, for the UID in r. isFirst means that d was never undeleted before.
 func (u *Undeleter) planUndelete(
-	ctx context.Context, d metadata.Deletion, isFirst bool, want Options, r *Restorable,
+	ctx context.Context, d metadata.Deletion, isFirst bool, want Options, r *Undeleted,
 ) error {
 	found := u.searchBuckets(ctx, d)
 	m, err := u.selectFinalState(d, found)
@@ -372,7 +387,7 @@ func (u *Undeleter) planUndelete(
 	m.State = manifest.TopicActive // only in this copy, so that no restore or recovery revives it
 	in, err := Gather(ctx, Source{Bucket: b, URL: url, Open: u.secondaryOpener(want)}, m)
 	if err == nil && newest.bucket != nil {
-		in.Groups, err = readGroups(ctx, newest.bucket, m, r)
+		in.Groups, err = readGroups(ctx, newest.bucket, m, &r.Restorable)
 	}
 	if err != nil {
 		return buckets.ToStorageError(err)
@@ -381,19 +396,18 @@ func (u *Undeleter) planUndelete(
 	in.Timeline = metadata.UndeletedTimeline(r.UID, d.UID)
 	r.CreateTime = m.CreateTime
 	in.Now = u.topics.Now()
-	// If the bucket has lost the last manifests, m can be from before the seals of the drain.
-	lacksEnds := d.Drain.SavedRecords && slices.ContainsFunc(m.Ranges, hasOpenSegment)
-	if lacksEnds {
+	r.lacksEnds = d.Drain.SavedRecords && slices.ContainsFunc(m.Ranges, hasOpenSegment)
+	if r.lacksEnds {
 		r.addNote("its newest records can be missing, because the bucket has lost its last manifest")
 	}
 	// An earlier undelete has used the next offsets, and so may the source of a mirror.
-	in.HasFinalEnds = d.Drain.KeepsOffsets() && !lacksEnds && isFirst && !m.Partitions.Mirror.IsReadOnly()
+	in.HasFinalEnds = d.Drain.KeepsOffsets() && !r.lacksEnds && isFirst && !m.Partitions.Mirror.IsReadOnly()
 	if r.Plan, err = Plan(in); err != nil {
 		return err
 	}
 	// What the open segments held is unknown, so no hole describes it.
 	hasRoom := r.Plan.countEntries()+len(m.Ranges) <= metadata.MaxSegments
-	if (d.Saved != metadata.SavedAll || lacksEnds) && hasRoom {
+	if (d.Saved != metadata.SavedAll || r.lacksEnds) && hasRoom {
 		in.EndsWithGap = true
 		r.Plan, err = Plan(in)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/consent"
 	"github.com/malachilog/malachi/internal/pause"
 )
 
@@ -84,6 +85,9 @@ complete upload, the topic keeps its Kafka offsets, unless its name was used
 meanwhile. Otherwise they move up, so stop its Kafka consumers first: a running
 one can read the topic again.
 
+If transactions have used the topic, the command waits until the deletion is 30
+seconds old. It needs --accept torn if the topic may lack its part of a commit.
+
 The topic gets a new UID, but its old cursors stay valid. It is usable while the
 command copies its objects. Repeat the command if it is interrupted.
 
@@ -95,6 +99,8 @@ incomplete.`,
 	as := cmd.Flags().String("as", "", "give the topic this `NAME`")
 	uid := cmd.Flags().String("uid", "", "undelete the topic with this `UID`, instead of the last of its name")
 	endDrain := cmd.Flags().Bool("end-drain", false, "discard what is not uploaded yet instead of waiting; needs --uid")
+	var accept []string
+	flags.Accept(cmd, &accept, consent.Torn)
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		for _, name := range []string{"as", "uid"} { // as from an unset shell variable
@@ -102,7 +108,7 @@ incomplete.`,
 				return exit.Usage("--%s is empty: give it a value, or omit it", name)
 			}
 		}
-		req := &v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as, EndDrain: *endDrain}
+		req := &v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as, EndDrain: *endDrain, Accept: accept}
 		return session.With(cmd, func(s *session.Session) error {
 			return undeleteTopic(cmd.Context(), s, std, req, out.Value)
 		})
@@ -114,7 +120,11 @@ incomplete.`,
 func undeleteTopic(
 	ctx context.Context, s *session.Session, std terminal.Streams, req *v1.UndeleteTopicRequest, format string,
 ) error {
-	resp, err := undeleteAfterDrain(ctx, s, std, req)
+	var resp *v1.UndeleteTopicResponse
+	err := flags.WithConsent(ctx, std, false, &req.Accept, func() (err error) {
+		resp, err = undeleteAfterDrain(ctx, s, std, req)
+		return err
+	})
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_NOT_FOUND {
 		return exit.Failed(ctx, "", "undelete topic", exit.Advise(e, "see malachi topic list --deleted"))
 	}
@@ -195,9 +205,6 @@ func reportUndelete(std terminal.Streams, resp *v1.UndeleteTopicResponse) (probl
 	if shift := resp.GetKafkaOffsetShift(); shift != 0 {
 		terminal.Say(std.Err, "the Kafka offsets of its records and groups have moved up by %d: "+
 			"add that to offsets that are stored elsewhere", shift)
-	}
-	if t.GetTransactions() != nil {
-		terminal.Say(std.Err, "warning: a transaction that the deletion did not save whole can be torn")
 	}
 	if t.GetNotice() != "" {
 		terminal.Say(std.Err, "warning: %s", t.GetNotice())

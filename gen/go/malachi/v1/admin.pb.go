@@ -3257,7 +3257,11 @@ type UndeleteTopicRequest struct {
 	// A new name for the topic.
 	As string `protobuf:"bytes,3,opt,name=as,proto3" json:"as,omitempty"`
 	// If the topic is draining, discard what is not uploaded yet instead of waiting. It requires `uid`.
-	EndDrain      bool `protobuf:"varint,4,opt,name=end_drain,json=endDrain,proto3" json:"end_drain,omitempty"`
+	EndDrain bool `protobuf:"varint,4,opt,name=end_drain,json=endDrain,proto3" json:"end_drain,omitempty"`
+	// The risks that the caller accepts. `torn` is needed if the topic may lack its part of a committed
+	// transaction. Without it, the call waits until the deletion of a topic that transactions have used
+	// is 30 seconds old.
+	Accept        []string `protobuf:"bytes,5,rep,name=accept,proto3" json:"accept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3318,6 +3322,13 @@ func (x *UndeleteTopicRequest) GetEndDrain() bool {
 		return x.EndDrain
 	}
 	return false
+}
+
+func (x *UndeleteTopicRequest) GetAccept() []string {
+	if x != nil {
+		return x.Accept
+	}
+	return nil
 }
 
 type UndeleteTopicResponse struct {
@@ -8131,12 +8142,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11undelete_deadline\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n" +
 	"\fundeleted_as\x18\x05 \x01(\tR\vundeletedAs\x12A\n" +
 	"\x0edrain_deadline\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rdrainDeadline\x12'\n" +
-	"\x0fdrain_abandoned\x18\a \x01(\bR\x0edrainAbandoned\"i\n" +
+	"\x0fdrain_abandoned\x18\a \x01(\bR\x0edrainAbandoned\"\x81\x01\n" +
 	"\x14UndeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n" +
 	"\x02as\x18\x03 \x01(\tR\x02as\x12\x1b\n" +
-	"\tend_drain\x18\x04 \x01(\bR\bendDrain\"\xc2\x01\n" +
+	"\tend_drain\x18\x04 \x01(\bR\bendDrain\x12\x16\n" +
+	"\x06accept\x18\x05 \x03(\tR\x06accept\"\xc2\x01\n" +
 	"\x15UndeleteTopicResponse\x121\n" +
 	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n" +
 	"\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n" +

@@ -35,9 +35,8 @@ const (
 	Erasure_COMPLETE Erasure_State = 3
 	// The topic is being searched for other encodings of the key, before it is rewritten.
 	Erasure_SEARCHING Erasure_State = 4
-	// The erasure covers only the plain key. The search has found records that may have the key in
-	// another encoding, and that it could not erase safely. Repeat the call, which erases them or
-	// says why it cannot.
+	// The search has found records that may have the key, and that it could not erase safely. Repeat
+	// the call, which erases them or says why it cannot.
 	Erasure_FAILED Erasure_State = 5
 )
 

@@ -583,9 +583,8 @@ class Erasure(Message[_ErasureFields]):
                 SEARCHING = 4
                 ```
             FAILED:
-                The erasure covers only the plain key. The search has found records that may have the key in
-                another encoding, and that it could not erase safely. Repeat the call, which erases them or
-                says why it cannot.
+                The search has found records that may have the key, and that it could not erase safely. Repeat
+                the call, which erases them or says why it cannot.
 
                 ```proto
                 FAILED = 5

@@ -454,9 +454,8 @@ export enum Erasure_State {
   SEARCHING = 4,
 
   /**
-   * The erasure covers only the plain key. The search has found records that may have the key in
-   * another encoding, and that it could not erase safely. Repeat the call, which erases them or
-   * says why it cannot.
+   * The search has found records that may have the key, and that it could not erase safely. Repeat
+   * the call, which erases them or says why it cannot.
    *
    * @generated from enum value: FAILED = 5;
    */

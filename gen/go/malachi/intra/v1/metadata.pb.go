@@ -545,6 +545,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_EndDrain
 	//	*MetadataCommand_SetMinRanges
 	//	*MetadataCommand_EndAdoption
+	//	*MetadataCommand_TearTopic
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -981,6 +982,15 @@ func (x *MetadataCommand) GetEndAdoption() *EndAdoption {
 	return nil
 }
 
+func (x *MetadataCommand) GetTearTopic() *TearTopic {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_TearTopic); ok {
+			return x.TearTopic
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1164,6 +1174,10 @@ type MetadataCommand_EndAdoption struct {
 	EndAdoption *EndAdoption `protobuf:"bytes,52,opt,name=end_adoption,json=endAdoption,proto3,oneof"`
 }
 
+type MetadataCommand_TearTopic struct {
+	TearTopic *TearTopic `protobuf:"bytes,53,opt,name=tear_topic,json=tearTopic,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1249,6 +1263,8 @@ func (*MetadataCommand_EndDrain) isMetadataCommand_Body() {}
 func (*MetadataCommand_SetMinRanges) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_EndAdoption) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_TearTopic) isMetadataCommand_Body() {}
 
 // Extends a range's timestamp index. Level 21.
 type AddTimeMarks struct {
@@ -3168,7 +3184,9 @@ type DrainRecord struct {
 	NameReused   bool                   `protobuf:"varint,4,opt,name=name_reused,json=nameReused,proto3" json:"name_reused,omitempty"`
 	Bucket       string                 `protobuf:"bytes,5,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	// From level 23.
-	Unadopted     bool `protobuf:"varint,6,opt,name=unadopted,proto3" json:"unadopted,omitempty"`
+	Unadopted bool `protobuf:"varint,6,opt,name=unadopted,proto3" json:"unadopted,omitempty"`
+	// From level 24.
+	HasAllCommits bool `protobuf:"varint,7,opt,name=has_all_commits,json=hasAllCommits,proto3" json:"has_all_commits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3245,6 +3263,66 @@ func (x *DrainRecord) GetUnadopted() bool {
 	return false
 }
 
+func (x *DrainRecord) GetHasAllCommits() bool {
+	if x != nil {
+		return x.HasAllCommits
+	}
+	return false
+}
+
+// Clears `has_all_commits` in the drain of a deleted topic. Level 24.
+type TearTopic struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid           []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TearTopic) Reset() {
+	*x = TearTopic{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TearTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TearTopic) ProtoMessage() {}
+
+func (x *TearTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TearTopic.ProtoReflect.Descriptor instead.
+func (*TearTopic) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *TearTopic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TearTopic) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
 // Ends the grace period of a deleted topic. Level 22.
 type PurgeTopic struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3256,7 +3334,7 @@ type PurgeTopic struct {
 
 func (x *PurgeTopic) Reset() {
 	*x = PurgeTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3268,7 +3346,7 @@ func (x *PurgeTopic) String() string {
 func (*PurgeTopic) ProtoMessage() {}
 
 func (x *PurgeTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3281,7 +3359,7 @@ func (x *PurgeTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopic.ProtoReflect.Descriptor instead.
 func (*PurgeTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PurgeTopic) GetName() string {
@@ -3311,7 +3389,7 @@ type AddMisfits struct {
 
 func (x *AddMisfits) Reset() {
 	*x = AddMisfits{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3323,7 +3401,7 @@ func (x *AddMisfits) String() string {
 func (*AddMisfits) ProtoMessage() {}
 
 func (x *AddMisfits) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3336,7 +3414,7 @@ func (x *AddMisfits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMisfits.ProtoReflect.Descriptor instead.
 func (*AddMisfits) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AddMisfits) GetName() string {
@@ -3377,7 +3455,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3389,7 +3467,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3402,7 +3480,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -3430,7 +3508,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3442,7 +3520,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3455,7 +3533,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -3489,7 +3567,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3501,7 +3579,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3514,7 +3592,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -3554,7 +3632,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3566,7 +3644,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3579,7 +3657,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -3703,7 +3781,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3715,7 +3793,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3728,7 +3806,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3870,7 +3948,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3882,7 +3960,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3895,7 +3973,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3987,7 +4065,7 @@ type RangeDecision struct {
 
 func (x *RangeDecision) Reset() {
 	*x = RangeDecision{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3999,7 +4077,7 @@ func (x *RangeDecision) String() string {
 func (*RangeDecision) ProtoMessage() {}
 
 func (x *RangeDecision) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4012,7 +4090,7 @@ func (x *RangeDecision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDecision.ProtoReflect.Descriptor instead.
 func (*RangeDecision) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RangeDecision) GetTime() int64 {
@@ -4069,7 +4147,7 @@ type SetMinRanges struct {
 
 func (x *SetMinRanges) Reset() {
 	*x = SetMinRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4081,7 +4159,7 @@ func (x *SetMinRanges) String() string {
 func (*SetMinRanges) ProtoMessage() {}
 
 func (x *SetMinRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4094,7 +4172,7 @@ func (x *SetMinRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMinRanges.ProtoReflect.Descriptor instead.
 func (*SetMinRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SetMinRanges) GetName() string {
@@ -4142,7 +4220,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4154,7 +4232,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4167,7 +4245,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -4255,7 +4333,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4267,7 +4345,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4280,7 +4358,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -4370,7 +4448,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4460,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4473,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -4455,7 +4533,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4467,7 +4545,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4480,7 +4558,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -4560,7 +4638,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4572,7 +4650,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4585,7 +4663,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -4631,7 +4709,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4643,7 +4721,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4656,7 +4734,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -4709,7 +4787,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4721,7 +4799,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4734,7 +4812,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -4791,7 +4869,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4803,7 +4881,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4816,7 +4894,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -4882,7 +4960,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4894,7 +4972,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4907,7 +4985,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -4953,7 +5031,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4965,7 +5043,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4978,7 +5056,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -5032,7 +5110,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5044,7 +5122,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5057,7 +5135,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -5115,7 +5193,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5127,7 +5205,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5140,7 +5218,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -5172,7 +5250,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5184,7 +5262,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5197,7 +5275,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -5248,7 +5326,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5260,7 +5338,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5273,7 +5351,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -5327,7 +5405,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5339,7 +5417,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5352,7 +5430,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -5428,7 +5506,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5440,7 +5518,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5453,7 +5531,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -5521,7 +5599,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5533,7 +5611,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5546,7 +5624,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -5780,7 +5858,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5792,7 +5870,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5805,7 +5883,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -5859,7 +5937,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5871,7 +5949,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5884,7 +5962,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -5966,7 +6044,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5978,7 +6056,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5991,7 +6069,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -6055,7 +6133,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6067,7 +6145,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6080,7 +6158,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -6162,7 +6240,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6174,7 +6252,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6187,7 +6265,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -6237,7 +6315,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6249,7 +6327,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6262,7 +6340,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -6333,7 +6411,7 @@ type RangeRecord struct {
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6345,7 +6423,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6358,7 +6436,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -6519,7 +6597,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6531,7 +6609,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6544,7 +6622,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -6564,7 +6642,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6576,7 +6654,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6589,7 +6667,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -6657,7 +6735,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6669,7 +6747,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6682,7 +6760,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -6908,7 +6986,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6920,7 +6998,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6933,7 +7011,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -7033,7 +7111,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7045,7 +7123,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7058,7 +7136,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -7157,7 +7235,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7169,7 +7247,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7182,7 +7260,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -7220,7 +7298,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7232,7 +7310,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7245,7 +7323,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -7286,7 +7364,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7298,7 +7376,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7311,7 +7389,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -7332,7 +7410,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7344,7 +7422,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7357,7 +7435,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -7390,7 +7468,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7402,7 +7480,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7415,7 +7493,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -7581,7 +7659,7 @@ type NotePlainKeys struct {
 
 func (x *NotePlainKeys) Reset() {
 	*x = NotePlainKeys{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7593,7 +7671,7 @@ func (x *NotePlainKeys) String() string {
 func (*NotePlainKeys) ProtoMessage() {}
 
 func (x *NotePlainKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7606,7 +7684,7 @@ func (x *NotePlainKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotePlainKeys.ProtoReflect.Descriptor instead.
 func (*NotePlainKeys) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *NotePlainKeys) GetRange() *RangeKey {
@@ -7627,13 +7705,14 @@ type EndSearch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Failed        bool                   `protobuf:"varint,2,opt,name=failed,proto3" json:"failed,omitempty"`
+	Withdraws     bool                   `protobuf:"varint,3,opt,name=withdraws,proto3" json:"withdraws,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EndSearch) Reset() {
 	*x = EndSearch{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7645,7 +7724,7 @@ func (x *EndSearch) String() string {
 func (*EndSearch) ProtoMessage() {}
 
 func (x *EndSearch) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7658,7 +7737,7 @@ func (x *EndSearch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSearch.ProtoReflect.Descriptor instead.
 func (*EndSearch) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *EndSearch) GetId() uint64 {
@@ -7675,6 +7754,13 @@ func (x *EndSearch) GetFailed() bool {
 	return false
 }
 
+func (x *EndSearch) GetWithdraws() bool {
+	if x != nil {
+		return x.Withdraws
+	}
+	return false
+}
+
 type BeginPass struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Pass          uint32                 `protobuf:"varint,1,opt,name=pass,proto3" json:"pass,omitempty"`
@@ -7685,7 +7771,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7697,7 +7783,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7710,7 +7796,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -7745,7 +7831,7 @@ type ReplaceSegments struct {
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7757,7 +7843,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7770,7 +7856,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -7832,7 +7918,7 @@ type ErasedRecords struct {
 
 func (x *ErasedRecords) Reset() {
 	*x = ErasedRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7844,7 +7930,7 @@ func (x *ErasedRecords) String() string {
 func (*ErasedRecords) ProtoMessage() {}
 
 func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7857,7 +7943,7 @@ func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErasedRecords.ProtoReflect.Descriptor instead.
 func (*ErasedRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ErasedRecords) GetRequest() uint64 {
@@ -7890,7 +7976,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7902,7 +7988,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7915,7 +8001,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -7972,7 +8058,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7984,7 +8070,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7997,7 +8083,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -8039,7 +8125,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8051,7 +8137,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8064,7 +8150,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{75}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -8112,7 +8198,7 @@ type TopicPartitions struct {
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8124,7 +8210,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8137,7 +8223,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{76}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -8223,7 +8309,7 @@ type MirrorRecord struct {
 
 func (x *MirrorRecord) Reset() {
 	*x = MirrorRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8235,7 +8321,7 @@ func (x *MirrorRecord) String() string {
 func (*MirrorRecord) ProtoMessage() {}
 
 func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[77]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8248,7 +8334,7 @@ func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRecord.ProtoReflect.Descriptor instead.
 func (*MirrorRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{77}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *MirrorRecord) GetState() uint32 {
@@ -8285,7 +8371,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8297,7 +8383,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[78]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8310,7 +8396,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{78}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -8364,7 +8450,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8376,7 +8462,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8389,7 +8475,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{79}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -8477,7 +8563,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8489,7 +8575,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[80]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8502,7 +8588,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{80}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -8579,7 +8665,7 @@ type EndAdoption struct {
 
 func (x *EndAdoption) Reset() {
 	*x = EndAdoption{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8591,7 +8677,7 @@ func (x *EndAdoption) String() string {
 func (*EndAdoption) ProtoMessage() {}
 
 func (x *EndAdoption) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[81]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8604,7 +8690,7 @@ func (x *EndAdoption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndAdoption.ProtoReflect.Descriptor instead.
 func (*EndAdoption) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{81}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *EndAdoption) GetName() string {
@@ -8625,7 +8711,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\x96\x18\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xd7\x18\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -8679,7 +8765,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"addMisfits\x12<\n" +
 	"\tend_drain\x182 \x01(\v2\x1d.malachi.internal.v1.EndDrainH\x00R\bendDrain\x12I\n" +
 	"\x0eset_min_ranges\x183 \x01(\v2!.malachi.internal.v1.SetMinRangesH\x00R\fsetMinRanges\x12E\n" +
-	"\fend_adoption\x184 \x01(\v2 .malachi.internal.v1.EndAdoptionH\x00R\vendAdoptionB\x06\n" +
+	"\fend_adoption\x184 \x01(\v2 .malachi.internal.v1.EndAdoptionH\x00R\vendAdoption\x12?\n" +
+	"\n" +
+	"tear_topic\x185 \x01(\v2\x1e.malachi.internal.v1.TearTopicH\x00R\ttearTopicB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\fAddTimeMarks\x12\x1d\n" +
 	"\n" +
@@ -8865,7 +8953,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bEndDrain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12!\n" +
-	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\xc2\x01\n" +
+	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\xea\x01\n" +
 	"\vDrainRecord\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x12#\n" +
 	"\rsaved_records\x18\x02 \x01(\bR\fsavedRecords\x12!\n" +
@@ -8873,7 +8961,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vname_reused\x18\x04 \x01(\bR\n" +
 	"nameReused\x12\x16\n" +
 	"\x06bucket\x18\x05 \x01(\tR\x06bucket\x12\x1c\n" +
-	"\tunadopted\x18\x06 \x01(\bR\tunadopted\"2\n" +
+	"\tunadopted\x18\x06 \x01(\bR\tunadopted\x12&\n" +
+	"\x0fhas_all_commits\x18\a \x01(\bR\rhasAllCommits\"1\n" +
+	"\tTearTopic\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid\"2\n" +
 	"\n" +
 	"PurgeTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
@@ -9306,10 +9398,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04step\"\\\n" +
 	"\rNotePlainKeys\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\x04R\x06before\"3\n" +
+	"\x06before\x18\x02 \x01(\x04R\x06before\"Q\n" +
 	"\tEndSearch\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06failed\x18\x02 \x01(\bR\x06failed\"@\n" +
+	"\x06failed\x18\x02 \x01(\bR\x06failed\x12\x1c\n" +
+	"\twithdraws\x18\x03 \x01(\bR\twithdraws\"@\n" +
 	"\tBeginPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12\x1f\n" +
 	"\vgrace_ended\x18\x02 \x01(\x10R\n" +
@@ -9493,7 +9586,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -9526,228 +9619,230 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*DeleteTopic)(nil),            // 28: malachi.internal.v1.DeleteTopic
 	(*EndDrain)(nil),               // 29: malachi.internal.v1.EndDrain
 	(*DrainRecord)(nil),            // 30: malachi.internal.v1.DrainRecord
-	(*PurgeTopic)(nil),             // 31: malachi.internal.v1.PurgeTopic
-	(*AddMisfits)(nil),             // 32: malachi.internal.v1.AddMisfits
-	(*ForgetTopic)(nil),            // 33: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 34: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 35: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 36: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 37: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 38: malachi.internal.v1.ReplaceRanges
-	(*RangeDecision)(nil),          // 39: malachi.internal.v1.RangeDecision
-	(*SetMinRanges)(nil),           // 40: malachi.internal.v1.SetMinRanges
-	(*UpdateReplicas)(nil),         // 41: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 42: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 43: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 44: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 45: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 46: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 47: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 48: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 49: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 50: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 51: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 52: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 53: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 54: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 55: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 56: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 57: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 58: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 59: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 60: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 61: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 62: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 63: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 64: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 65: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 66: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 67: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 68: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 69: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 70: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 71: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 72: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 73: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 74: malachi.internal.v1.Compact
-	(*NotePlainKeys)(nil),          // 75: malachi.internal.v1.NotePlainKeys
-	(*EndSearch)(nil),              // 76: malachi.internal.v1.EndSearch
-	(*BeginPass)(nil),              // 77: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 78: malachi.internal.v1.ReplaceSegments
-	(*ErasedRecords)(nil),          // 79: malachi.internal.v1.ErasedRecords
-	(*FinishPass)(nil),             // 80: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 81: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 82: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 83: malachi.internal.v1.TopicPartitions
-	(*MirrorRecord)(nil),           // 84: malachi.internal.v1.MirrorRecord
-	(*RangePartition)(nil),         // 85: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 86: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 87: malachi.internal.v1.TopicHold
-	(*EndAdoption)(nil),            // 88: malachi.internal.v1.EndAdoption
-	(*PutKafkaGroup)(nil),          // 89: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 90: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 91: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 92: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 93: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 94: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 95: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 96: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 97: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 98: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 99: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 100: malachi.internal.v1.ErasureRecord
-	(*TombstoneMark)(nil),          // 101: malachi.internal.v1.TombstoneMark
+	(*TearTopic)(nil),              // 31: malachi.internal.v1.TearTopic
+	(*PurgeTopic)(nil),             // 32: malachi.internal.v1.PurgeTopic
+	(*AddMisfits)(nil),             // 33: malachi.internal.v1.AddMisfits
+	(*ForgetTopic)(nil),            // 34: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 35: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 36: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 37: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 38: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 39: malachi.internal.v1.ReplaceRanges
+	(*RangeDecision)(nil),          // 40: malachi.internal.v1.RangeDecision
+	(*SetMinRanges)(nil),           // 41: malachi.internal.v1.SetMinRanges
+	(*UpdateReplicas)(nil),         // 42: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 43: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 44: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 45: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 46: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 47: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 48: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 49: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 50: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 51: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 52: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 53: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 54: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 55: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 56: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 57: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 58: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 59: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 60: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 61: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 62: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 63: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 64: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 65: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 66: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 67: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 68: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 69: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 70: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 71: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 72: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 73: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 74: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 75: malachi.internal.v1.Compact
+	(*NotePlainKeys)(nil),          // 76: malachi.internal.v1.NotePlainKeys
+	(*EndSearch)(nil),              // 77: malachi.internal.v1.EndSearch
+	(*BeginPass)(nil),              // 78: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 79: malachi.internal.v1.ReplaceSegments
+	(*ErasedRecords)(nil),          // 80: malachi.internal.v1.ErasedRecords
+	(*FinishPass)(nil),             // 81: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 82: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 83: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 84: malachi.internal.v1.TopicPartitions
+	(*MirrorRecord)(nil),           // 85: malachi.internal.v1.MirrorRecord
+	(*RangePartition)(nil),         // 86: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 87: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 88: malachi.internal.v1.TopicHold
+	(*EndAdoption)(nil),            // 89: malachi.internal.v1.EndAdoption
+	(*PutKafkaGroup)(nil),          // 90: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 91: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 92: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 93: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 94: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 95: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 96: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 97: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 98: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 99: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 100: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 101: malachi.internal.v1.ErasureRecord
+	(*TombstoneMark)(nil),          // 102: malachi.internal.v1.TombstoneMark
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	70,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	71,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	72,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	71,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	72,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	73,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
 	24,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
 	27,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
 	28,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	33,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	36,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	37,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	41,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	42,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	43,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	44,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	45,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	46,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	47,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	49,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	52,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	53,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	54,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	48,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	34,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	37,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	38,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	42,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	43,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	44,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	45,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	46,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	47,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	48,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	50,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	53,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	54,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	55,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	49,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
 	21,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	38,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	39,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
 	14,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
 	18,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	50,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	51,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	51,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	52,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	74,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	89,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	90,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	91,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	92,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	93,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	75,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	90,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	91,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	92,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	93,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	94,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
 	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
-	31,  // 38: malachi.internal.v1.MetadataCommand.purge_topic:type_name -> malachi.internal.v1.PurgeTopic
-	32,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
+	32,  // 38: malachi.internal.v1.MetadataCommand.purge_topic:type_name -> malachi.internal.v1.PurgeTopic
+	33,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
 	29,  // 40: malachi.internal.v1.MetadataCommand.end_drain:type_name -> malachi.internal.v1.EndDrain
-	40,  // 41: malachi.internal.v1.MetadataCommand.set_min_ranges:type_name -> malachi.internal.v1.SetMinRanges
-	88,  // 42: malachi.internal.v1.MetadataCommand.end_adoption:type_name -> malachi.internal.v1.EndAdoption
-	34,  // 43: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 44: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
-	34,  // 45: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 46: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	12,  // 47: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	13,  // 48: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	15,  // 49: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 50: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	94,  // 51: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 52: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	95,  // 53: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	95,  // 54: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	94,  // 55: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	19,  // 56: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	20,  // 57: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	95,  // 58: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	95,  // 59: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
-	94,  // 60: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 61: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	26,  // 62: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	86,  // 63: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	87,  // 64: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	84,  // 65: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	26,  // 66: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	86,  // 67: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	87,  // 68: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	34,  // 69: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 70: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	35,  // 71: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 72: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	36,  // 73: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	34,  // 74: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	37,  // 75: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	39,  // 76: malachi.internal.v1.ReplaceRanges.decision:type_name -> malachi.internal.v1.RangeDecision
-	35,  // 77: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 78: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	35,  // 79: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	62,  // 80: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	35,  // 81: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 82: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 83: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 84: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	34,  // 85: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 86: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 87: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 88: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	34,  // 89: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 90: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	67,  // 91: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	64,  // 92: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	34,  // 93: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 94: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 95: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	57,  // 96: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 97: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	56,  // 98: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 99: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 100: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 101: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	61,  // 102: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	60,  // 103: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	58,  // 104: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	96,  // 105: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	59,  // 106: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	62,  // 107: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	34,  // 108: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 109: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	63,  // 110: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 111: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	97,  // 112: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	98,  // 113: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	85,  // 114: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 115: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	57,  // 116: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 117: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 118: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	30,  // 119: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	66,  // 120: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	99,  // 121: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	83,  // 122: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	86,  // 123: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	87,  // 124: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	39,  // 125: malachi.internal.v1.TopicRecord.last_decision:type_name -> malachi.internal.v1.RangeDecision
-	30,  // 126: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	23,  // 127: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 128: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	100, // 129: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	77,  // 130: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	78,  // 131: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	80,  // 132: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	82,  // 133: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	75,  // 134: malachi.internal.v1.Compact.note_plain_keys:type_name -> malachi.internal.v1.NotePlainKeys
-	76,  // 135: malachi.internal.v1.Compact.end_search:type_name -> malachi.internal.v1.EndSearch
-	34,  // 136: malachi.internal.v1.NotePlainKeys.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 137: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 138: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	79,  // 139: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
-	101, // 140: malachi.internal.v1.ReplaceSegments.superseded:type_name -> malachi.internal.v1.TombstoneMark
-	81,  // 141: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	34,  // 142: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	84,  // 143: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	144, // [144:144] is the sub-list for method output_type
-	144, // [144:144] is the sub-list for method input_type
-	144, // [144:144] is the sub-list for extension type_name
-	144, // [144:144] is the sub-list for extension extendee
-	0,   // [0:144] is the sub-list for field type_name
+	41,  // 41: malachi.internal.v1.MetadataCommand.set_min_ranges:type_name -> malachi.internal.v1.SetMinRanges
+	89,  // 42: malachi.internal.v1.MetadataCommand.end_adoption:type_name -> malachi.internal.v1.EndAdoption
+	31,  // 43: malachi.internal.v1.MetadataCommand.tear_topic:type_name -> malachi.internal.v1.TearTopic
+	35,  // 44: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 45: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	35,  // 46: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 47: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 48: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 49: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 50: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 51: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	95,  // 52: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 53: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	96,  // 54: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	96,  // 55: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	95,  // 56: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 57: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 58: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	96,  // 59: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	96,  // 60: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
+	95,  // 61: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 62: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 63: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	87,  // 64: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	88,  // 65: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	85,  // 66: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 67: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	87,  // 68: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	88,  // 69: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	35,  // 70: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 71: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	36,  // 72: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 73: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	37,  // 74: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	35,  // 75: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	38,  // 76: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	40,  // 77: malachi.internal.v1.ReplaceRanges.decision:type_name -> malachi.internal.v1.RangeDecision
+	36,  // 78: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 79: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	36,  // 80: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	63,  // 81: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	36,  // 82: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	36,  // 83: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	36,  // 84: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	36,  // 85: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 86: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 87: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 88: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	58,  // 89: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	35,  // 90: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	58,  // 91: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 92: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	65,  // 93: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	35,  // 94: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	58,  // 95: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 96: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	58,  // 97: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	58,  // 98: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 99: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 100: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 101: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 102: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	62,  // 103: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	61,  // 104: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	59,  // 105: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	97,  // 106: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	60,  // 107: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	63,  // 108: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	35,  // 109: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 110: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	64,  // 111: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 112: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	98,  // 113: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	99,  // 114: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	86,  // 115: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 116: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	58,  // 117: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 118: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 119: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	30,  // 120: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	67,  // 121: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	100, // 122: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	84,  // 123: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	87,  // 124: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	88,  // 125: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	40,  // 126: malachi.internal.v1.TopicRecord.last_decision:type_name -> malachi.internal.v1.RangeDecision
+	30,  // 127: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	23,  // 128: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 129: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	101, // 130: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	78,  // 131: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	79,  // 132: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	81,  // 133: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	83,  // 134: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	76,  // 135: malachi.internal.v1.Compact.note_plain_keys:type_name -> malachi.internal.v1.NotePlainKeys
+	77,  // 136: malachi.internal.v1.Compact.end_search:type_name -> malachi.internal.v1.EndSearch
+	35,  // 137: malachi.internal.v1.NotePlainKeys.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 138: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	58,  // 139: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	80,  // 140: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	102, // 141: malachi.internal.v1.ReplaceSegments.superseded:type_name -> malachi.internal.v1.TombstoneMark
+	82,  // 142: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	35,  // 143: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	85,  // 144: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	145, // [145:145] is the sub-list for method output_type
+	145, // [145:145] is the sub-list for method input_type
+	145, // [145:145] is the sub-list for extension type_name
+	145, // [145:145] is the sub-list for extension extendee
+	0,   // [0:145] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -9804,10 +9899,11 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_EndDrain)(nil),
 		(*MetadataCommand_SetMinRanges)(nil),
 		(*MetadataCommand_EndAdoption)(nil),
+		(*MetadataCommand_TearTopic)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[20].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[31].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[67].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[32].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[68].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -9817,15 +9913,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_NotePlainKeys)(nil),
 		(*Compact_EndSearch)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[79].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[80].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[81].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   82,
+			NumMessages:   83,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
