@@ -120,6 +120,7 @@ func (s *Service) selectForms(
 	ctx context.Context, t *metadata.Topic, key []byte, req *v1.EraseKeyRequest,
 ) (selected keyforms.Selection, _ []*v1.KeyProblem, err error) {
 	q := keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType()}
+	q.ReadsPastMarkers = len(t.Compaction.Failed)+len(t.Compaction.ListSearching()) > 0
 	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), q)
 	selected.Forms = []*v1.KeyForm{{Key: key, KeySchemaHeader: req.GetKeySchemaHeader()}}
 	_, isData := req.GetKey().GetForm().(*v1.Payload_Data)

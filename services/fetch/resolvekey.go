@@ -67,8 +67,8 @@ func (s *Service) FindOtherForms(
 	if key == nil {
 		return nil, fmt.Errorf("the erase marker is gone: %w", compaction.ErrSharedBytes)
 	}
-	resolver := keyforms.New(ctx, s.NewKeySource(t), keyforms.Query{Topic: t.Name, Text: key})
-	return resolver.FindOtherForms(ctx, time.Unix(0, int64(marker.Time)))
+	q := keyforms.Query{Topic: t.Name, Text: key, ReadsPastMarkers: true}
+	return keyforms.New(ctx, s.NewKeySource(t), q).FindOtherForms(ctx, time.Unix(0, int64(marker.Time)))
 }
 
 // NewKeySource returns the reads of one call that resolves a key. The caller checks the grant.

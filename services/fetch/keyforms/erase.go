@@ -37,7 +37,6 @@ type Selection struct {
 
 // SelectForErasure fails unless the selection holds all records of the key, and no others.
 func (k *Resolver) SelectForErasure(ctx context.Context, o ErasureOptions) (out Selection, _ error) {
-	k.isErasing = true
 	plain := []form{{Key: k.key.Text}}
 	// A search in the background knows neither a type nor a consent.
 	if k.query.Type == "" {
@@ -121,14 +120,13 @@ func (k *Resolver) isTextEncoded(ctx context.Context, isMarkerFinal bool) (bool,
 // fails with storage.ErrConflict unless the forms hold all other records of the key, and erasing
 // them now removes nothing else.
 func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.KeyForm, error) {
-	k.isErasing = true
 	// The call has not read all records with the plain key's bytes.
 	switch other, err := k.findOtherKey(ctx, form{Key: k.key.Text}); {
 	case err != nil:
 		return nil, err
 	case other != nil:
-		return nil, fmt.Errorf("the record %s has another key with the same bytes: %w",
-			other.ID, compaction.ErrSharedBytes)
+		return nil, fmt.Errorf("the record %s has another key with the same bytes, which the marker hides from "+
+			"lookups: write that key's value again: %w", other.ID, compaction.ErrSharedBytes)
 	}
 	forms, err := k.findForms(ctx, false)
 	// Any value that follows the plain key's marker is later. The other forms' markers would follow

@@ -54,6 +54,8 @@ type Query struct {
 	Text []byte
 	// Type, unless it is empty, excludes the keys whose type has another full name.
 	Type string
+	// ReadsPastMarkers lets an erasure see the records that a withdrawn one has left.
+	ReadsPastMarkers bool
 }
 
 // Resolver finds the forms of one key, for one call.
@@ -66,9 +68,6 @@ type Resolver struct {
 	source  Source
 	key     schema.Key
 	decoder *schema.Decoder
-	// isErasing means that the records before an erase marker count too, because the marker's
-	// erasure can be withdrawn.
-	isErasing bool
 
 	versions    []version
 	versionsErr error

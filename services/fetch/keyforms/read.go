@@ -113,7 +113,7 @@ func (k *Resolver) findValue(ctx context.Context, key []byte, isWanted func(*rec
 	}
 	err := k.walk(ctx, req, nil, visit)
 	// A lookup of a key ends at its erase marker, but a search for a prefix does not.
-	if found == nil && err == nil && hasMarker && k.isErasing {
+	if found == nil && err == nil && hasMarker && k.query.ReadsPastMarkers {
 		req = newKeysRequest(&v1.Filter{KeyPrefix: toPayload(key)}, pageRecords)
 		err = k.walk(ctx, req, nil, visit)
 	}

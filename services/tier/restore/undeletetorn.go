@@ -44,7 +44,8 @@ func (u *Undeleter) checkWhole(
 
 // findSkip returns why a transaction may skip a deleted topic, or "" if none has and none will.
 func (u *Undeleter) findSkip(ctx context.Context, d metadata.Deletion) (cause string, _ error) {
-	const skipped = "a commit may have overlapped or followed its deletion"
+	const skipped = "a commit has overlapped or followed its deletion, or that is unknown, as after a " +
+		"deletion below feature level 24 or a cluster recovery"
 	if !d.Drain.HasAllCommits {
 		return skipped, nil
 	}

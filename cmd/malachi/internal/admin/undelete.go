@@ -132,6 +132,10 @@ func undeleteTopic(
 		return err
 	}
 	problems := reportUndelete(std, resp)
+	if resp.GetTopic().GetTransactions() != nil && s.CheckConsent(ctx) != nil { // in a rolling upgrade
+		problems++
+		terminal.Say(std.Err, "warning: the broker cannot tell whether the topic lacks its part of a transaction")
+	}
 	if req.GetUid() != "" {
 		terminal.Say(std.Err, "warning: erasures in later topics of this name do not apply to it: repeat them")
 	}
