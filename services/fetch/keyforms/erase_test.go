@@ -32,7 +32,7 @@ func TestNewerPlainValueDoesNotHideAnotherKeyWithItsBytes(t *testing.T) {
 		records: []*v1.FetchedRecord{{Key: toPayload(key), Headers: []*v1.Header{header}}, {Key: toPayload(key)}},
 	}
 	k := &Resolver{source: source, key: schema.Key{Text: key}}
-	if isPlain, _, err := k.checkPlain(t.Context(), true); isPlain || err != nil {
+	if isPlain, _, err := k.checkPlain(t.Context(), ErasureOptions{MaySearchLater: true}); isPlain || err != nil {
 		t.Errorf("got %t, %v, want a scan before the plain key is erased", isPlain, err)
 	}
 }
