@@ -39,8 +39,8 @@ func (t Topic) DescribeMisplaced(name string) string {
 		"`malachi topic update %s --partitioner NAME --accept moved-keys`", name)
 	if p, found := t.FindFitting(); found && p != t.Partitioner {
 		advice = fmt.Sprintf("%s fits those keys, so if its Kafka producers use it, run "+
-			"`malachi topic update %s --partitioner %[1]s --accept moved-keys`, and otherwise name %[3]s",
-			p, name, t.Partitioner)
+			"`malachi topic update %s --partitioner %[1]s --accept moved-keys`, and otherwise name theirs",
+			p, name)
 	} else if found {
 		advice = fmt.Sprintf("name the partitioner of its Kafka producers with `malachi topic update %s "+
 			"--partitioner NAME --accept moved-keys`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for "+

@@ -126,7 +126,7 @@ func (k *Resolver) FindOtherForms(ctx context.Context, erased time.Time) ([]*v1.
 		return nil, err
 	case other != nil:
 		return nil, fmt.Errorf("the record %s has another key with the same bytes, which the marker hides from "+
-			"lookups: write that key's value again: %w", other.ID, compaction.ErrSharedBytes)
+			"lookups: write its current value again, if it has one: %w", other.ID, compaction.ErrSharedBytes)
 	}
 	forms, err := k.findForms(ctx, false)
 	// Any value that follows the plain key's marker is later. The other forms' markers would follow

@@ -231,8 +231,8 @@ func hasUnreachedBuckets(e *v1.Erasure) bool { return e.GetUnreachedBuckets() > 
 // every bucket.
 func checkReached(st *v1.GetCompactionResponse) error {
 	if slices.ContainsFunc(st.GetErasures(), hasFailed) {
-		return fmt.Errorf("%w: the search has found records that it could not erase safely: repeat the command. "+
-			"If it names another key with the same bytes, write that key's value again", exit.ErrPartly)
+		return fmt.Errorf("%w: the search could not finish the erasure safely: repeat the command. If that names "+
+			"another key with the same bytes, write its current value again, if it has one", exit.ErrPartly)
 	}
 	if slices.ContainsFunc(st.GetErasures(), hasUnreachedBuckets) {
 		return fmt.Errorf("%w: a bucket that the topic may once have used could not be searched: see "+

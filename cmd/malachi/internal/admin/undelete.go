@@ -132,9 +132,11 @@ func undeleteTopic(
 		return err
 	}
 	problems := reportUndelete(std, resp)
-	if resp.GetTopic().GetTransactions() != nil && s.CheckConsent(ctx) != nil { // in a rolling upgrade
-		problems++
-		terminal.Say(std.Err, "warning: the broker cannot tell whether the topic lacks its part of a transaction")
+	if resp.GetTopic().GetTransactions() != nil {
+		if err := s.CheckConsent(ctx); err != nil { // as in a rolling upgrade
+			problems++
+			terminal.Say(std.Err, "warning: the topic may lack its part of a transaction: %s", exit.Message(err))
+		}
 	}
 	if req.GetUid() != "" {
 		terminal.Say(std.Err, "warning: erasures in later topics of this name do not apply to it: repeat them")

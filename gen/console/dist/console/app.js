@@ -307,7 +307,8 @@ remain. The alert resolves after an hour, whether or not you have repeated the e
 Search the broker logs for \`an erasure cannot remove other encodings\`, which names the topic, the
 erasure and the cause. The logs omit the key, so take it from your own record of the request:
 \`malachi topic describe TOPIC\` shows its time. Then repeat \`malachi topic erase\`. If the cause is
-another key with the same bytes, write that key's value again, because the marker hides it.
+another key with the same bytes, the marker hides that key. Write its current value again, if it has
+one.
 
 ### MalachiDeletionHeld
 
