@@ -71,7 +71,10 @@ func TestTerraformChangesATopicInPlace(t *testing.T) {
 	config["cleanup.policy"], config["segment.ms"] = "delete,compact", "60000"
 	apply(2, 2)
 
+	// Kafka's call adds no partitions to a compacted topic with records.
+	config["cleanup.policy"] = "delete"
 	delete(config, "segment.ms")
+	apply(2, 2)
 	apply(3, 3)
 	sent.wantEqual(t, c.fetchAll("orders", 3))
 }
