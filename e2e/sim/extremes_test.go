@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
@@ -144,7 +145,11 @@ func (r *run) floodLanes(s step) string {
 		callers.Wait()
 		cancel()
 	}
-	return r.transact(step{"", s[1], s[1], "k0", "4", "value"})
+	skipped := r.transact(step{"", s[1], s[1], "k0", "4", "value"})
+	// An ordinary deletion would wait for the blocked commits.
+	_, err := try(r, r.admin.DeleteTopic, &v1.DeleteTopicRequest{Name: blocked.Name, FlushTimeout: durationpb.New(0)})
+	r.must(ignoreNotFound(err))
+	return skipped
 }
 
 // fillDisks leaves six reserves free on each disk, and commits a transaction of some half reserves.

@@ -117,6 +117,9 @@ func (p *transactor) addOffsets(topics ...*model.Topic) (check func(committed bo
 		if added[i] == before[i] { // a commit would look like an abort
 			added[i] = p.r.listOffsets(t, earliest)[0]
 		}
+	}
+	// This comes last, because the ends of a topic wait for its writers that have offsets.
+	for i, t := range topics {
 		p.addOffset(t, added[i])
 	}
 	return func(committed bool) {

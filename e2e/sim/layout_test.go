@@ -56,7 +56,7 @@ func (r *run) setPartitions(s step) string {
 	switch {
 	case n == t.Partitions:
 		return "the topic is elastic"
-	case s[3] == "kafka" && n > 0 && isPartitioned(t):
+	case s[3] == "kafka" && n > 0 && isPartitioned(t) && !t.Effective().Compacts: // which needs consent
 		r.addPartitionsWithKafka(t.Name, int32(n))
 	case n == 0:
 		unfinished := call(r, r.client.Transactions().ListTransactions, &v1.ListTransactionsRequest{}).GetTransactions()
