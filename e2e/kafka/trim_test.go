@@ -57,12 +57,6 @@ func TestDeleteRecordsCutsABatchForEveryReader(t *testing.T) {
 	if got := c.findOffset("t", 0, 0); got != 2 {
 		t.Errorf("a search by timestamp returns offset %d", got)
 	}
-	for key, isAbsent := range map[string]bool{"1": true, "2": false} {
-		_, err := c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), client.Record{Key: []byte(key)})
-		if (err == nil) != isAbsent {
-			t.Fatalf("the creation of key %s: %v", key, err)
-		}
-	}
 
 	admin := c.native.Admin()
 	uid := testcluster.Call(t, admin.DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic().GetUid()
@@ -73,6 +67,14 @@ func TestDeleteRecordsCutsABatchForEveryReader(t *testing.T) {
 	restoreAs("early") // the trim ends in a segment that the bucket lacks
 	c.send(spread("early", 0, 1, 1)...)
 	c.wantCount("early", 1)
+
+	// This seals the segment, which is then uploaded at any time.
+	for key, isAbsent := range map[string]bool{"1": true, "2": false} {
+		_, err := c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), client.Record{Key: []byte(key)})
+		if (err == nil) != isAbsent {
+			t.Fatalf("the creation of key %s: %v", key, err)
+		}
+	}
 	testcluster.Call(t, admin.FlushTopic, &v1.FlushTopicRequest{Topic: "t"})
 	restoreAs("copy")
 	wantKeys("copy", "2", "3", "1")
