@@ -68,7 +68,7 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 				"give_arc", "take_arc", "drop_arc", "set_key_runs", "compact", "put_kafka_group",
 				"put_transaction", "expire_transactions", "store_positions", "edit_schemas", "trim_range",
 				"add_time_marks", "promote_mirror", "purge_topic", "add_misfits", "end_drain", "set_min_ranges",
-				"end_adoption"}},
+				"end_adoption", "tear_topic"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			applied := replayReleased(t, "testdata/"+name+".gz", c.fresh, c.command)
